@@ -40,6 +40,7 @@ MEASUREMENTS = {
     "dense_graph": "speed.growth",
     "changing_graphs": "speed.growth",
     "edited_method": "speed.comparisons",
+    "small_scripts": "speed.commands",
     "real_jobs": "speed.plain_loops",
     "on_a_cluster": "speed.plain_loops",
     "pytorch": "speed.plain_loops",

@@ -55,6 +55,7 @@ programs.install()
 WITHOUT_SHARED_PROGRAMS = (
     "tests/project/",
     "tests/experiment/test_repeated_calls.py",
+    "tests/experiment/test_repeated_work.py",
     "tests/problem/test_reuse.py",
     "tests/simulation/test_compilation_cache.py",
     "tests/simulation/test_edits.py",

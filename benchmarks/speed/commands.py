@@ -1,8 +1,10 @@
-"""The CPU time of whole commands, including imports and compilation, in two checkouts."""
+"""The CPU time of whole commands, including imports and compilation."""
 
 from __future__ import annotations
 
+import itertools
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -34,7 +36,25 @@ RENDEZVOUS = SIMULATE.format(
 POISSON = SIMULATE.format(
     problem="d.problem.quadratic(64, d=5, dtype='float32')", arguments="stop=52000.0", millions=5
 )
-FIRST_EXAMPLE = (CHECKOUT / "README.md").read_text("utf-8").split("```python\n")[1].split("```")[0]
+README = (CHECKOUT / "README.md").read_text("utf-8")
+FIRST_EXAMPLE, *_, OWN_ALGORITHM = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+(STUDY,) = re.findall(r"```toml\n(.*?)```", README, re.DOTALL)
+SMALL_SEARCH = """
+import decentral as d
+problem = d.problem.quadratic(n=8, d=5, heterogeneity=1.0, noise=0.1)
+methods = [d.Gossip("sgd"), d.A2CiD2("sgd"), d.LocalSGD("sgd")]
+print(d.compare(problem, "ring", methods, stop=50.0, seeds=3, tune="auto").table())
+"""
+FLOOR = """
+import jax
+_, errors = jax.lax.scan(lambda x, _: (0.9 * x, x), 1.0, length=100)
+errors.block_until_ready()
+"""
+FIGURE = """
+import matplotlib.pyplot as plt
+plt.plot(errors)
+plt.savefig("floor.png")
+"""
 TINY = (
     "import decentral as d; d.simulate(d.problem.quadratic(n=16, d=5), 'ring', "
     "d.A2CiD2(), stop=100.0)"
@@ -89,8 +109,50 @@ COMMANDS = (
 )
 
 
+def small_scripts(table: Table, quick: bool, checkout: Path = CHECKOUT) -> None:
+    """Compare small scripts with a floor that imports JAX and compiles one scan."""
+    table.section(f"CPU time of small scripts in {checkout} / the floor")
+    floor = Command("no figure", ["-c", FLOOR], {})
+    floor_with_figure = Command("one figure", ["-c", FLOOR + FIGURE], {})
+    study = ["-m", "decentral", "run", "study.toml", "--set", "problem.partition=label"]
+    scripts = [  # The first example writes the graph that the study reads.
+        (COMMANDS[0]._replace(at_most={}), floor_with_figure),
+        (Command("study.toml", study, {"warm": 5.7}), floor_with_figure),
+        (Command("a small search", ["-c", SMALL_SEARCH], {"warm": 8.3}), floor),
+        (Command("an own algorithm after an edit", ["edited.py"], {}), floor),
+    ]
+    edits = itertools.count(3)
+    assert " / 2" in OWN_ALGORITHM, "The edit needs a constant in the README's algorithm."
+
+    def script_s(script: Command, folder: Path, is_cold: bool) -> float:
+        (folder / "study.toml").write_text(STUDY, "utf-8")
+        (folder / "edited.py").write_text(
+            OWN_ALGORITHM.replace(" / 2", f" / {next(edits)}"), "utf-8"
+        )
+        shutil.rmtree(folder / "runs", ignore_errors=True)  # A stored result would be reused.
+        return _cpu_s(script, checkout, folder / "cache", is_cold=is_cold)
+
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        for (script, own_floor), caches in itertools.product(scripts, ("empty", "warm")):
+            is_cold = caches == "empty"
+            timers = {
+                "script": partial(script_s, script, folder, is_cold),
+                "floor": partial(_cpu_s, own_floor, checkout, folder / "cache", is_cold=False),
+            }
+            best_s = best_times(timers, 1 if quick or is_cold else 3)
+            label = (
+                f"{script.title}, {own_floor.title}, {caches} caches "
+                f"({best_s['script']:.1f} s / {best_s['floor']:.2f} s)"
+            )
+            table.add(
+                label, best_s["script"] / best_s["floor"], "x", at_most=script.at_most.get(caches)
+            )
+
+
 def against_baseline(table: Table, baseline: Path) -> None:
     """Compare each command in this checkout and in another one, with empty and warm caches."""
+    small_scripts(table, quick=False, checkout=baseline.resolve())
     table.section(f"CPU time of whole commands, here / in {baseline}")
     for command in COMMANDS:
         with tempfile.TemporaryDirectory() as folder:

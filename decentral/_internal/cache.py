@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache, wraps
@@ -153,13 +154,9 @@ def public_call() -> Iterator[None]:
 
 @contextlib.contextmanager
 def within_call() -> Iterator[None]:
-    """Use the caches of the current :func:`public_call`, or empty ones outside of it."""
-    token = _caches_of_call.set(_caches_of_call.get() if is_in_call() else {})
-    try:
-        with _fresh_conversions():
-            yield
-    finally:
-        _caches_of_call.reset(token)
+    """Use the caches of the current :func:`public_call`, or start one outside of it."""
+    with contextlib.nullcontext() if is_in_call() else public_call():
+        yield
 
 
 @contextlib.contextmanager
@@ -221,6 +218,50 @@ def cached_per_call(function: Callable[..., Value]) -> Callable[..., Value]:
         return caches[function](*arguments)
 
     return cached
+
+
+def results_about(owner: object) -> dict[Hashable, Any]:
+    """Return a dictionary for small results about an object, which lasts until the call ends.
+
+    Unlike :func:`cached_per_call`, it forgets no entry and does not keep the object alive.
+    """
+    by_owner = _results_by_owner()
+    # A new object can get the address of a deleted one.
+    if id(owner) not in by_owner or by_owner[id(owner)][0]() is not owner:
+        by_owner[id(owner)] = weakref.ref(owner), {}
+    return by_owner[id(owner)][1]
+
+
+@cached_per_call
+def _results_by_owner() -> dict[int, tuple[weakref.ref, dict[Hashable, Any]]]:
+    return {}
+
+
+def once_per_structure(function: Callable[..., Value]) -> Callable[..., Value]:
+    """Let a call evaluate ``function(problem, *pytrees)`` once for all values of the leaves.
+
+    For example, the trials of a search share the shapes of their states. Errors are not cached.
+    """
+
+    @wraps(function)
+    def cached(problem: object, *pytrees: object) -> Value:
+        import jax
+
+        leaves, structure = jax.tree.flatten(pytrees)
+        key = function, structure, *map(_type_of, leaves), jax.config.read("jax_enable_x64")
+        results = results_about(problem)
+        if key not in results:
+            results[key] = function(problem, *pytrees)
+        return results[key]
+
+    return cached
+
+
+def _type_of(leaf: Any) -> Hashable:
+    """Return what a trace sees of a number or an array. Other leaves never compare as equal."""
+    if hasattr(leaf, "shape") and hasattr(leaf, "dtype"):
+        return type(leaf), leaf.shape, leaf.dtype
+    return type(leaf) if isinstance(leaf, int | float) else object()
 
 
 def _restore(jax: ModuleType, options: dict[str, Any], variables: dict[str, str | None]) -> None:

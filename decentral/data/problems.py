@@ -12,6 +12,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from decentral._internal.cache import within_call
 from decentral.data import builtin as sets
 from decentral.data.csv_tables import read_table
 from decentral.data.partitions import PARTITIONS, PartitionKind
@@ -31,6 +32,7 @@ LibsvmLoss = Literal["logistic", "least_squares"]
 
 
 @checks_keywords
+@within_call()
 def breast_cancer(
     n: int,
     *,
@@ -108,6 +110,7 @@ def breast_cancer(
 
 
 @checks_keywords
+@within_call()
 def digits(
     n: int,
     *,
@@ -185,6 +188,7 @@ def digits(
 
 
 @checks_keywords
+@within_call()
 def libsvm(
     n: int,
     *,
@@ -267,6 +271,7 @@ def libsvm(
 
 
 @checks_keywords
+@within_call()
 def csv(
     n: int,
     *,

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import jax
 
 from decentral._internal.arrays import default_device
+from decentral._internal.cache import once_per_structure
 from decentral._internal.host_memory import require_memory
 from decentral.errors import Conflict
 from decentral.executor.devices import free_device_bytes
@@ -46,6 +47,7 @@ def require_device_memory(needed_bytes: float) -> None:
         raise Conflict("memory", message)
 
 
+@once_per_structure
 def parameters_of(problem: Problem) -> int:
     """Return the number of trainable parameters of a problem's model."""
     return sum(

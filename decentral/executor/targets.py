@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral._internal.arrays import to_device
+from decentral._internal.cache import results_about
 from decentral._internal.pytrees import PyTree
 from decentral.cluster import Purpose, uniforms
 from decentral.problem import Problem
@@ -66,7 +67,7 @@ def targets_of(
         # This is the minimizer of the objective in which each worker counts in
         # proportion to its rate.
         optima = [
-            problem.weighted_optimum(seed_rates)
+            _weighted_optimum(problem, seed_rates)
             for problem, seed_rates in zip(problems, rates, strict=True)
         ]
         weighted_optimum = over_seeds(optima, True, dtype)
@@ -75,3 +76,12 @@ def targets_of(
         optimum=over_seeds([problem.optimum for problem in distinct_problems], per_problem, dtype),
         weighted_optimum=weighted_optimum,
     )
+
+
+def _weighted_optimum(problem: Problem, rates: np.ndarray) -> PyTree:
+    """Solve for an optimum once, since methods and trials on equal events have equal rates."""
+    optima = results_about(problem)
+    key = _weighted_optimum, rates.tobytes()
+    if key not in optima:
+        optima[key] = problem.weighted_optimum(rates)
+    return optima[key]

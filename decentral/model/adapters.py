@@ -13,6 +13,7 @@ from typing import Any
 import jax
 from jax.typing import DTypeLike
 
+from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, MissingExtra
 from decentral.model.jax_models.adapter import JaxModel
@@ -31,6 +32,7 @@ def _adapter(framework: str, caller: str, part: str = "adapter") -> ModuleType:
     return importlib.import_module(f"decentral.model.{framework}_models.{part}")
 
 
+@within_call()
 def from_loss(
     loss: Callable,
     params: PyTree | Callable[[jax.Array], PyTree],
@@ -127,6 +129,7 @@ def from_loss(
     return ModelProblem(model, data, **options)
 
 
+@within_call()
 def from_torch(
     module: Any,
     data: Any,
@@ -207,6 +210,7 @@ def from_torch(
     return ModelProblem(model, data, **options)
 
 
+@within_call()
 def from_flax(
     module: Any,
     data: Any,
@@ -285,6 +289,7 @@ def from_flax(
     return ModelProblem(model, data, **options)
 
 
+@within_call()
 def from_equinox(
     model: Any,
     data: Any,

@@ -386,6 +386,7 @@ def present(values: jax.Array, count: jax.Array) -> jax.Array:
 
 
 @checks_keywords
+@within_call()
 def from_sample_loss(
     loss: SampleValue,
     params: PyTree,

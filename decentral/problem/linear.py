@@ -14,6 +14,7 @@ import numpy.typing as npt
 from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul
+from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords
 from decentral.problem.base import Weighting, starting_point
@@ -100,6 +101,7 @@ def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
     return jnp.mean(accuracy(precise_matmul(sample["features"], params), sample["target"]))
 
 
+@within_call()
 def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any) -> FiniteSum:
     """Create a least-squares problem from each worker's features and targets.
 
@@ -131,6 +133,7 @@ def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any)
     return dataclasses.replace(problem, dual=least_squares_dual)
 
 
+@within_call()
 def logistic_from_arrays(
     features: Arrays, labels: Arrays, *, l2: float = 1.0, **options: Any
 ) -> FiniteSum:
@@ -182,6 +185,7 @@ def logistic_from_arrays(
     return linear_model(features, labels, loss, logistic_accuracy, 0.25, l2, **options)
 
 
+@within_call()
 def softmax_from_arrays(
     features: Arrays, labels: Arrays, *, classes: int, l2: float = 1e-3, **options: Any
 ) -> FiniteSum:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral._internal.cache import within_call
 from decentral.errors import check_integer, checks_keywords
 from decentral.problem.base import Initial
 from decentral.problem.checks import check_dtype, check_memory, random_generator, scikit_datasets
@@ -12,6 +13,7 @@ from decentral.problem.linear import least_squares_from_arrays, logistic_from_ar
 
 
 @checks_keywords
+@within_call()
 def least_squares(
     n: int,
     *,
@@ -77,6 +79,7 @@ def least_squares(
 
 
 @checks_keywords
+@within_call()
 def logistic(
     n: int,
     *,

@@ -43,8 +43,8 @@ from decentral.trace.slots import persistent_banks
 from decentral.trace.trace import Trace
 
 
-def layout_of(setup: Setup) -> RunLayout:
-    """Derive the code, shapes and arrays of a run whose algorithm fits its events."""
+def event_layout_of(setup: Setup) -> tuple[Start, ExecutionContext, dict[str, PyTree], SentBytes]:
+    """Derive the part of a layout that events need. Unlike the metrics, it needs no optimum."""
     # A stream has the same totals as a trace.
     trace: Trace = setup.events  # type: ignore[assignment]
     problem = setup.problems[0]
@@ -59,17 +59,23 @@ def layout_of(setup: Setup) -> RunLayout:
     start = Start(trace, setup.problems, program, holders, setup.initial)
     context = _context(setup, start, algorithm)
     elements = _elements(setup, shapes, context)
+    return start, context, elements, _sent_bytes(setup, trace, shapes, elements)
+
+
+def layout_of(setup: Setup) -> RunLayout:
+    """Derive the code, shapes and arrays of a run whose algorithm fits its events."""
+    start, context, elements, sent = event_layout_of(setup)
     return RunLayout(
         setup,
         start,
         context,
         elements,
-        sent=_sent_bytes(setup, trace, shapes, elements),
-        targets=_targets(setup, trace, holders),
-        evaluator=problem.evaluator(
+        sent,
+        targets=_targets(setup, start.trace, start.holders),
+        evaluator=setup.problems[0].evaluator(
             setup.problems, gradient_norm=setup.record.gradient_norm, with_test=not setup.is_trial
         ),
-        positions=_positions(setup, program),
+        positions=_positions(setup, start.program),
     )
 
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Literal
 
+from decentral._internal.cache import within_call
 from decentral.data.builtin import PixelScaling, labeled, markov
 from decentral.data.partitions import PartitionKind
 from decentral.errors import check_integer, checks_keywords
@@ -20,6 +21,7 @@ from decentral.problem.sampling import Sampling
 
 
 @checks_keywords
+@within_call()
 def mlp(
     n: int,
     *,
@@ -150,6 +152,7 @@ def mlp(
 
 
 @checks_keywords
+@within_call()
 def transformer(
     n: int,
     *,
@@ -282,6 +285,7 @@ def transformer(
 
 
 @checks_keywords
+@within_call()
 def moe(
     n: int,
     *,

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.cache import within_call
 from decentral.errors import InvalidInput, check_choice
 from decentral.model.adapters import from_loss
 from decentral.model.conventions import classification_metrics
@@ -17,6 +18,7 @@ from decentral.model.stages.base import reporting_errors, shown
 from decentral.model.training import ModelProblem
 
 
+@within_call()
 def from_stages(
     definitions: Mapping[str, Stage],
     order: Sequence[str],

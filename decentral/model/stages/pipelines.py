@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decentral._internal.cache import within_call
 from decentral.algorithm.cuts import Cuts
 from decentral.data.shards import Shard, make_shards, merged
 from decentral.errors import Conflict, InvalidInput
@@ -26,6 +27,7 @@ def with_cuts(problem: ModelProblem, cuts: Cuts | None) -> ModelProblem:
     return whole._variants[cuts]
 
 
+@within_call()
 def pipelined(
     problem: ModelProblem, stages: int | None = None, *, distinct: bool = False
 ) -> ModelProblem:
