@@ -53,7 +53,7 @@ class _Assumption(NamedTuple):
 def assumption_notes(result: MethodPrice) -> Iterator[str]:
     """Yield a sentence for each assumed value that accounts for over a fifth of a method's step."""
     assert result.own_time is not None
-    shares = result.own_time.parts_of(result.own_time.step.estimates)
+    shares = result.own_time.parts_of(result.own_time.step)
     for part, description in _PARTS.items():
         if shares.get(part, 0.0) > DECISIVE_SHARE:
             yield description

@@ -26,7 +26,11 @@ def why(report: CostReport) -> Section:
         for part, label in PART_LABELS.items()
         if any(parts.get(part, 0.0) >= 5e-4 for parts in shares.values())
     }
-    return Section("Share of the devices' time by cause:", rows, shares, first="cause")
+    title = (
+        "Share of the devices' time by cause. The computation is that of the best layout on free "
+        "links, and what a slower layout adds counts as communication:"
+    )
+    return Section(title, rows, shares, first="cause")
 
 
 def search(report: CostReport) -> Section:

@@ -329,7 +329,7 @@ def test_against_and_plan_show_a_given_price_and_the_best_case():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("sharding", "factor"), [("none", 2), ("zero_1", 2), ("zero_3", 4 / 3)])
+@pytest.mark.parametrize(("sharding", "factor"), [("none", 2), ("zero_1", 1.5), ("zero_3", 4 / 3)])
 def test_one_worker_sends_gradients_with_message_bits(sharding, factor):
     def priced(bits, method="sgd"):
         layout = {"dp": 16, "sharding": sharding, "micro_batch": 1}
@@ -355,3 +355,15 @@ def test_a_balanced_all_reduce_relieves_the_straggler_of_each_seed():
     drawn = run(slow_workers=1, slow_factor=2.5).performance
     assert drawn.tokens_per_s == pytest.approx(listed.tokens_per_s, rel=0.01)
     assert drawn.overhead == pytest.approx(listed.overhead, abs=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("speeds", [[2], [2, 1.99], [1, 0.5]])
+def test_the_speeds_of_nodes_do_not_change_their_network(speeds):
+    def update_s(**changes):
+        cluster = {"file": "a40_25gbe", "model": "1b", "devices": 16, "global_batch": 16}
+        cluster |= {"parallelism": {"tp": 1, "pp": 1}, "bandwidth_factor": 0.05} | changes
+        report = cost.compare_methods({"cluster": cluster}, algorithms=["all_reduce"])
+        return report.prices["all_reduce"].update_s
+
+    assert update_s(speeds=speeds) == pytest.approx(update_s(), rel=0.03)

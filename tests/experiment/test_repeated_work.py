@@ -3,12 +3,13 @@
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import decentral
-from decentral.problem.optimum import Minimizer
+from decentral.experiment.identity import traced_methods
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 OPTIONS = {"stop": 10.0, "record": {"count": 1}}
@@ -33,15 +34,18 @@ def test_each_weighted_optimum_is_solved_once_per_call():
         assert len(solved) == len(set(solved)) == 20
 
 
-def test_recognizing_a_stored_method_solves_no_weighted_optimum(tmp_path, monkeypatch):
-    def compare():
-        problem = decentral.problem.logistic(4, d=2)
-        options = OPTIONS | {"cluster": {"speeds": [1, 2]}, "out": tmp_path / "run"}
-        decentral.compare(problem, "ring", [decentral.Gossip(0.1)], **options)
+def test_tracing_a_method_for_its_identity_solves_no_optimum(monkeypatch):
+    def without_solving(*arguments):
+        with mock.patch.object(decentral.problem.Quadratic, "weighted_optimum") as solve:
+            traced_methods(*arguments)
+        solutions.append(solve.call_count)
 
-    compare()
-    monkeypatch.setattr(Minimizer, "minimum", lambda *_: pytest.fail("An optimum was solved."))
-    compare()
+    solutions = []
+    monkeypatch.setattr("decentral.experiment.run.traced_methods", without_solving)
+    problem = decentral.problem.quadratic(n=4, d=2)
+    options = OPTIONS | {"cluster": {"speeds": [1, 2]}, "tune": {"learning_rate": [0.1, 0.2]}}
+    decentral.compare(problem, "ring", [decentral.Gossip("sgd")], **options)
+    assert solutions == [0]
 
 
 def test_further_trials_trace_a_method_only_if_their_structure_is_new():

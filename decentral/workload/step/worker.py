@@ -34,8 +34,19 @@ UNLIMITED_BYTES_PER_S = 1e15
 """The bandwidth of a free link, since infinity stands for one that was not given."""
 
 
+class _Layouts(NamedTuple):
+    """The estimate of each worker, and the number of gradients that it covers."""
+
+    estimates: tuple[Estimate, ...]
+    counts: np.ndarray
+
+
 class _LayoutSearch(NamedTuple):
-    """The inputs of the search for each worker's layout. ``speed`` comes from a calibration."""
+    """The inputs of the search for each worker's layout.
+
+    ``speed`` comes from a calibration. The workers divide ``per_round`` gradients by their
+    ``worker_speeds``.
+    """
 
     hardware: tuple[Hardware, ...]
     job: Job
@@ -43,6 +54,15 @@ class _LayoutSearch(NamedTuple):
     batch: float
     method: MethodCosts
     speed: float
+    worker_speeds: np.ndarray
+    per_round: int
+
+    def best(self) -> _Layouts:
+        """Return the best division of the gradients, with the layout of each part."""
+        counts = np.ones(len(self.hardware), int)
+        if self.per_round > len(counts):
+            counts = _best_division(self, self.worker_speeds, self.per_round)
+        return _Layouts(self.estimates(counts), counts)
 
     def estimates(self, counts: np.ndarray) -> tuple[Estimate, ...]:
         """Return each worker's best estimate for ``counts`` gradients in one batch."""
@@ -119,9 +139,14 @@ class WorkerStep:
         return self.estimates[ties.argmin(self.steps_s)]
 
     @cached_property
-    def free_estimates(self) -> tuple[Estimate, ...]:
-        """The estimates with the layouts that free links between nodes and workers would allow."""
-        return self.search.free_between_workers().free_between_nodes().estimates(self.counts)
+    def on_free_links(self) -> _Layouts:
+        """The layouts that free links between nodes and between workers would allow."""
+        return self.search.free_between_workers().free_between_nodes().best()
+
+    @property
+    def waits_s(self) -> np.ndarray:
+        """The part of an all-reduce that each worker's layout cannot hide, shape ``(workers,)``."""
+        return _times_s(self.estimates, "waiting_s")
 
     @property
     def estimates_by_kind(self) -> dict[str, Estimate]:
@@ -192,7 +217,21 @@ class WorkerStep:
     ) -> Performance:
         """Return the throughput, MFU, power and price, given the rates ``(seeds, workers)``."""
         shares = TimeShares.at_rates(environments, gradients_per_s)
-        return performance(shares, environments[0].cluster_or_default, gradients_per_batch)
+        mean = performance(shares, environments[0].cluster_or_default, gradients_per_batch)
+        if not self.divides_update:
+            return mean
+        # With random speeds, each seed has its own layouts.
+        seeds = [
+            TimeShares.at_rates([environment], rates[None])
+            for environment, rates in zip(environments, gradients_per_s, strict=True)
+        ]
+        fullest = _fullest(seed.step.memory for seed in seeds)
+        return dataclasses.replace(
+            mean,
+            overhead=float(np.mean([seed.overhead for seed in seeds])),
+            memory_bytes=float(fullest.total_bytes),
+            memory_capacity_bytes=float(fullest.available_bytes),
+        )
 
 
 def worker_step(
@@ -218,18 +257,15 @@ def worker_step(
     speed = measured_speed(job.measured_step, model)
     job = dataclasses.replace(job, batch=None, global_batch=None)  # Only `batch` affects a layout.
 
-    layouts = _LayoutSearch(cluster.hardware, job, model, batch, method, speed)
     n_workers = len(cluster.hardware)
     speeds = np.resize(cluster.speeds, n_workers)
-    counts = np.ones(n_workers, int)
-    if per_round is not None and per_round > n_workers:
-        counts = _best_division(layouts, cluster.speed_of(n_workers, seed), per_round)
-    estimates = layouts.estimates(counts)
-    fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
-    fullest = ties.largest(
-        (best.memory for best in _distinct(estimates)),
-        key=lambda used: used.total_bytes / used.available_bytes,
+    drawn_speeds = cluster.speed_of(n_workers, seed)
+    layouts = _LayoutSearch(
+        cluster.hardware, job, model, batch, method, speed, drawn_speeds, per_round or n_workers
     )
+    estimates, counts = layouts.best()
+    fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
+    fullest = _fullest(best.memory for best in _distinct(estimates))
     # Warn about ineffective settings only if the user chose them.
     fixed_keys = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
     messages = [
@@ -260,6 +296,10 @@ def worker_step(
     )
 
 
+def _fullest(memories: Iterable[Memory]) -> Memory:
+    return ties.largest(memories, key=lambda used: used.total_bytes / used.available_bytes)
+
+
 def _distinct(estimates: Iterable[Estimate]) -> list[Estimate]:
     """Drop repeated estimates, of which there is one per worker although most are the same."""
     return list({id(best): best for best in estimates}.values())
@@ -287,9 +327,13 @@ def _best_division(search: _LayoutSearch, speeds: np.ndarray, per_round: int) ->
     # A layout that hides an all-reduce may compute slowly, and suits only one batch. The first
     # division therefore uses the speeds of plain computation.
     equal_parts = np.full(len(speeds), round(per_round / len(speeds)))
-    first = divided(search.free_between_workers().estimates(equal_parts))
-    # The second division knows how efficient each part is, and how much of the all-reduce it hides.
-    return ties.smallest([first, divided(search.estimates(first))], key=update_s)
+    best = divided(search.free_between_workers().estimates(equal_parts))
+    # Later divisions know how efficient each part is, and how much of the all-reduce it hides.
+    while True:
+        counts = divided(search.estimates(best))
+        if update_s(counts) >= (1 - ties.TOLERANCE) * update_s(best):
+            return best
+        best = counts
 
 
 def _divided(
@@ -402,7 +446,7 @@ class TimeShares:
     @property
     def overhead(self) -> float:
         """The share that the same gradients would not need on free links without any waiting."""
-        return max(1 - self._weights(self.step.free_estimates).sum().item(), 0.0)
+        return max(1 - self._weights(self.step.on_free_links).sum().item(), 0.0)
 
     def by_cause(self) -> dict[str, float]:
         """Divide :attr:`busy` into the parts of a step on free links, and what the links add.
@@ -410,26 +454,26 @@ class TimeShares:
         A slower layout counts as "between nodes" or "between workers", by the links that force it.
         """
         step = self.step
-        shares = self.parts_of(step.free_estimates)
+        shares = self.parts_of(step.on_free_links)
         on_free_links = sum(shares.values())
-        alone = (
-            self._weights(step.search.free_between_workers().estimates(step.counts)).sum().item()
-        )
+        alone = self._weights(step.search.free_between_workers().best()).sum().item()
         return shares | {
             "between nodes": alone - on_free_links,
             "between workers": self.busy - alone,
         }
 
-    def _weights(self, estimates: Sequence[Estimate]) -> np.ndarray:
-        """Return the share of all devices' time that each worker needs with these estimates."""
+    def _weights(self, layouts: _Layouts | WorkerStep) -> np.ndarray:
+        """Return the share of all devices' time that each worker needs with these layouts."""
         step = self.step
-        relative_times = np.minimum(_times_s(estimates) / _times_s(step.estimates), 1.0)
+        relative_times = np.minimum(
+            _times_s(layouts.estimates) / layouts.counts / step.steps_s, 1.0
+        )
         return relative_times * self.of_workers * step.peak_flops / step.peak_flops.sum()
 
-    def parts_of(self, estimates: Sequence[Estimate]) -> dict[str, float]:
+    def parts_of(self, layouts: _Layouts | WorkerStep) -> dict[str, float]:
         """Return the share of each part of the workers' estimates, such as "attention"."""
         shares = defaultdict[str, float](float)
-        for best, weight in zip(estimates, self._weights(estimates).tolist(), strict=True):
+        for best, weight in zip(layouts.estimates, self._weights(layouts).tolist(), strict=True):
             for part, share in best.shares.items():
                 shares[part] += weight * share
         # Neither padding nor the slowness of a straggler is required arithmetic.
