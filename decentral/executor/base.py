@@ -178,11 +178,6 @@ class RunLayout:
         return {name: self.trace.persistent[name] * self.n_seeds for name in names}
 
     @property
-    def roots(self) -> list[jax.Array]:
-        """The JAX random key of each seed, from which the keys of its workers are derived."""
-        return [jax.random.key(seed_run.seed or 0) for seed_run in self.trace.seed_runs]
-
-    @property
     def tracks_workers(self) -> bool:
         """Whether every evaluation includes the workers' own models."""
         return self.setup.record.tracks_workers(self.setup.problems[0])

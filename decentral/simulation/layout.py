@@ -120,7 +120,7 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
             [environment.neighbors for environment in setup.known_environments]
         )
         check_neighbors(trace, neighbors)
-    keys = start.keys_of([jax.random.key(seed_run.seed or 0) for seed_run in trace.seed_runs])
+    keys = start.keys_of(start.roots)
     seed_of, worker_in_seed = np.divmod(np.arange(trace.total_workers), trace.n_workers)
     # This is 1 if all workers share their data.
     n_shards = jax.tree.leaves(problem.shards)[0].shape[0]

@@ -44,8 +44,8 @@ class Workers:
         n = check_integer("topology.n", self.n, 1)
         labels = tuple(self.labels)
         pairs = np.asarray(getattr(self, name))
-        # Copies of a topology share its frozen array, which is large on a dense graph.
-        if pairs.flags.writeable or not pairs.flags.owndata:
+        # Copies of a topology share its read-only array, which is large on a dense graph.
+        if pairs.flags["W"] or not pairs.flags.owndata:
             pairs = pairs.copy()
         if labels and (len(labels) != n or len(set(labels)) != n):
             raise InvalidInput(
