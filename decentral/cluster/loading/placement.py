@@ -182,14 +182,14 @@ def network_summary(
         latency_s, bytes_per_s = links.base(*arcs_of(topology).T)
     else:
         latency_s, bytes_per_s = links.routing.latency_s, links.routing.bytes_per_s
-    return {
+    summary: dict[str, object] = {
         "latency_s": spread_of(latency_s),
         "bandwidth_bytes_per_s": spread_of(bytes_per_s[np.isfinite(bytes_per_s)]),
-    } | {
-        attribute: spread_of(np.array([value for value in values if value is not None]))
-        for attribute, key in LINE_NOISE.items()
-        if (values := getattr(links, key, ()))
     }
+    for attribute, key in LINE_NOISE.items():
+        if own := [value for value in getattr(links, key, ()) if value is not None]:
+            summary[attribute] = spread_of(np.array(own))
+    return summary
 
 
 def workers_of_network(cluster: Cluster | nx.Graph | Mapping | str | None) -> int | None:
