@@ -31,7 +31,7 @@ from decentral._internal.host_memory import (
     release_unused_memory,
     used_mapping_fraction,
 )
-from decentral.errors import Conflict, InvalidInput
+from decentral.errors import Conflict, InvalidInput, collected_warnings, warn
 
 Value = TypeVar("Value")
 
@@ -124,7 +124,12 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
         if folder.parent == cache_root():
             _trim_cache(folder.parent)
     # Another process may be writing what this one reads.
-    warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache")
+    pattern = "Error (reading|writing) persistent compilation cache"
+    # Any change of the filters makes Python show all earlier warnings again.
+    if not any(
+        getattr(message, "pattern", "") == pattern for _, message, *_ in warnings.filters[:1]
+    ):
+        warnings.filterwarnings("ignore", pattern)
     if _is_per_processor(folder):
         _silence_xla(jax)
     _configure_jax(folder, jax)
@@ -240,7 +245,8 @@ def _results_by_owner() -> dict[int, tuple[weakref.ref, dict[Hashable, Any]]]:
 def once_per_structure(function: Callable[..., Value]) -> Callable[..., Value]:
     """Let a call evaluate ``function(problem, *pytrees)`` once for all values of the leaves.
 
-    For example, the trials of a search share the shapes of their states. Errors are not cached.
+    For example, the trials of a search share the shapes of their states. Each of them gets the
+    warnings, and errors are not cached.
     """
 
     @wraps(function)
@@ -248,11 +254,17 @@ def once_per_structure(function: Callable[..., Value]) -> Callable[..., Value]:
         import jax
 
         leaves, structure = jax.tree.flatten(pytrees)
-        key = function, structure, *map(_type_of, leaves), jax.config.read("jax_enable_x64")
+        # Only the text of a structure distinguishes static values such as 1 and 1.0.
+        types = str(structure), *map(_type_of, leaves), jax.config.read("jax_enable_x64")
+        key = function, structure, types
         results = results_about(problem)
         if key not in results:
-            results[key] = function(problem, *pytrees)
-        return results[key]
+            with collected_warnings() as caught:
+                results[key] = function(problem, *pytrees), caught
+        value, caught = results[key]
+        for warning in caught:
+            warn(warning)
+        return value
 
     return cached
 

@@ -124,7 +124,10 @@ def rare_collections() -> Iterator[None]:
     tenth of a short run.
     """
     thresholds = gc.get_threshold()
-    gc.set_threshold(thresholds[0] and max(thresholds[0], 100_000))
+    if not 0 < thresholds[0] < 100_000:  # Another thread may have raised it, and will restore it.
+        yield
+        return
+    gc.set_threshold(100_000)
     try:
         yield
     finally:

@@ -69,6 +69,28 @@ def test_further_trials_trace_a_method_only_if_their_structure_is_new():
     assert traces(12, ["sgd", "adam"]) == traces(2, ["sgd", "adam"])
 
 
+def test_methods_keep_their_own_warnings_and_sizes_of_messages():
+    @decentral.pytree
+    class Padded(decentral.Gossip):
+        padding: float = decentral.static(1)
+
+        def init(self, params, key):
+            decentral.errors.warn("Mine.")
+            return super().init(params, key)
+
+        def message(self, state, local, key):
+            message, state = super().message(state, local, key)
+            return (message, np.zeros(1 if isinstance(self.padding, int) else 4)), state
+
+        def receive(self, state, message, mine, weight):
+            return super().receive(state, message[0], mine[0], weight)
+
+    methods = {"first": Padded(0.1), "second": Padded(0.2), "wide": Padded(0.1, padding=1.0)}
+    runs = decentral.compare(decentral.problem.quadratic(n=4, d=2), "ring", methods, **OPTIONS)
+    assert "Mine." in runs["second"].warnings
+    assert runs["wide"].metrics["bytes"][0, -1] > runs["first"].metrics["bytes"][0, -1]
+
+
 BUILD_PROBLEMS = """
 import jax, numpy as np, decentral
 events = []
