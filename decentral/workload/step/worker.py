@@ -322,7 +322,10 @@ def _best_division(search: _LayoutSearch, speeds: np.ndarray, per_round: int) ->
 
     def update_s(counts: np.ndarray) -> float:
         estimates = search.estimates(counts)
-        return (_times_s(estimates) / speeds + _times_s(estimates, "waiting_s")).max()
+        ends_s = _times_s(estimates) / speeds
+        starts_s = ends_s - _times_s(estimates, "window_s") / speeds
+        fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
+        return ends_s.max() + fastest.waiting_behind_s(ends_s.max() - starts_s.max())
 
     # A layout that hides an all-reduce may compute slowly, and suits only one batch. The first
     # division therefore uses the speeds of plain computation.
