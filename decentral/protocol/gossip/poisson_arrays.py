@@ -361,11 +361,11 @@ class _Exchanges:
 
     def _count_exchanges(self, edges: np.ndarray) -> np.ndarray:
         """Count new exchanges, and return how many precede each of them on its edge."""
-        order = np.argsort(edges, kind="stable")
-        earlier = self._exchanges_of_edge[edges]
-        sorted_edges = edges[order]
-        earlier[order] += np.arange(len(edges)) - sorted_edges.searchsorted(sorted_edges)
-        np.add.at(self._exchanges_of_edge, edges, 1)
+        counts = np.bincount(edges, minlength=len(self._exchanges_of_edge))
+        self._exchanges_of_edge += counts
+        offsets = self._exchanges_of_edge - counts.cumsum()
+        earlier = offsets[edges]
+        earlier[np.argsort(edges, kind="stable")] += np.arange(len(edges))
         return earlier
 
     def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
