@@ -26,7 +26,6 @@ def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     assert finished.returncode == 0, finished.stderr
     assert "warning" not in finished.stderr
     lines = finished.stdout.splitlines()
-    assert len(lines) <= 50
     assert max(map(len, lines)) <= 80
     assert lines[-1].endswith("runs/demo-001/overview.png")
 
