@@ -174,7 +174,10 @@ def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
     alone = answer(f"{command} --set cluster.{setting} cluster.workers=1")["algorithms"][
         "all_reduce"
     ]
-    assert setting.split("=")[0] in " ".join(alone["notes"])
+    if setting == "message_bits=32":
+        assert alone["step_s"] > 1.02 * plain["step_s"]
+    else:
+        assert setting.split("=")[0] in " ".join(alone["notes"])
 
 
 @pytest.mark.slow

@@ -458,7 +458,7 @@ class TimeShares:
         """
         step = self.step
         shares = self.parts_of(step.on_free_links)
-        on_free_links = sum(shares.values())
+        on_free_links = sum(shares.values()) - shares["between nodes"]
         alone = self._weights(step.search.free_between_workers().best()).sum().item()
         return shares | {
             "between nodes": alone - on_free_links,
