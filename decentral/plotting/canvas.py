@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 __all__ = ["canvas", "curve"]
 
+NOTE_STYLE: dict[str, Any] = {"fontsize": 7.5, "color": "#6b6b6b", "linespacing": 1.4}
+
 
 @contextlib.contextmanager
 def canvas(
@@ -83,10 +85,6 @@ def panels_on(
     settings: dict = STYLE,
 ) -> Iterator[tuple[Figure, list[Axes]]]:
     """Yield a figure and ``count`` axes, which are the user's or else new ones in our style."""
-    import matplotlib
-
-    from decentral.plotting.figure import ShownFigure
-
     if ax is not None:
         given = np.array(ax).ravel().tolist()
         if len(given) != count:
@@ -97,10 +95,21 @@ def panels_on(
             )
         yield given[0].figure.figure, given
         return
-    with matplotlib.rc_context(settings):
-        figure = ShownFigure(figsize=size_in, layout="constrained")
+    with empty_figure(size_in, settings) as figure:
         grid = figure.add_gridspec(math.ceil(count / columns), columns, wspace=0.04)
         yield figure, [figure.add_subplot(grid[index]) for index in range(count)]
+
+
+@contextlib.contextmanager
+def empty_figure(size_in: tuple[float, float], settings: dict = STYLE) -> Iterator[Figure]:
+    """Yield a figure without axes, on which the block draws in our style."""
+    import matplotlib
+
+    from decentral.plotting.figure import ShownFigure
+
+    with matplotlib.rc_context(settings):
+        figure = ShownFigure(figsize=size_in, layout="constrained")
+        yield figure
         _print_invalid_formulas_as_text(figure)
 
 
@@ -115,7 +124,7 @@ def lower_end(mean: np.ndarray, half_width: np.ndarray, *, is_log: bool) -> np.n
 def add_note(figure: Figure, note: str, characters_per_line: int) -> None:
     """Print a note in small type below the panels."""
     text = textwrap.fill(note, characters_per_line)
-    figure.supxlabel(text, x=0.01, ha="left", fontsize=7.5, color="#6b6b6b", linespacing=1.4)
+    figure.supxlabel(text, x=0.01, ha="left", **NOTE_STYLE)
 
 
 def add_legend(figure: Figure, handles: Sequence[Artist], columns: int, title: str) -> None:

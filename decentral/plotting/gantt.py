@@ -36,6 +36,7 @@ from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.patches import Patch
 
     from decentral.plotting.figure import ShownFigure
 
@@ -96,10 +97,16 @@ class Chart(NamedTuple):
     note: str
 
 
-def chart_of(trace: Trace, most: int = _MOST_WORKERS) -> Chart:
-    """Compute the chart of one seed, with at most ``most`` workers and as many OPUs."""
+def chart_of(trace: Trace, most: int = _MOST_WORKERS, like: Chart | None = None) -> Chart:
+    """Compute the chart of one seed, with at most ``most`` workers and as many OPUs.
+
+    If another chart is given as ``like``, the new chart shows the same workers.
+    """
     intervals = activity(trace)
-    workers, note = _shown_workers(trace.gradients_of_workers, most)
+    if like is None:
+        workers, note = _shown_workers(trace.gradients_of_workers, most)
+    else:
+        workers, note = like.workers, like.note
     # The last two entries serve the negative indices of the server and of an unknown node.
     row_of = np.full(trace.n_workers + 2, -1)
     row_of[workers] = np.arange(workers.size)
@@ -262,7 +269,7 @@ def gantt_figure(
         # traffic are below them.
         grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + chart_height_in, 2.6))
         chart_axes = figure.add_subplot(grid[0, :6])
-        _draw_bars(chart_axes, chart, until_s)
+        draw_bars(chart_axes, chart, 0.0, until_s)
         chart_axes.set_ylabel("node" if trace.seed_runs[0].labels else "worker")
         chart_axes.set_title(
             "The beginning of the run" if until_s < trace.horizon_s else "The whole run"
@@ -282,29 +289,37 @@ def gantt_figure(
         _draw_links(
             figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes)
         )
-        handles = [Patch(color=lane.color, label=lane.label) for lane in chart.lanes]
-        if any((lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes):
-            handles.append(Patch(color=_LOST, label="lost"))
-        handles.append(Patch(color=_IDLE, label="idle"))
+        handles = [*lane_handles(chart.lanes), Patch(color=_IDLE, label="idle")]
         add_legend(figure, handles, columns=6, title=title)
         add_note(figure, " ".join(filter(None, notes)), characters_per_line=185)
     return figure
 
 
-def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
-    """Draw the bars of a Gantt chart up to ``until_s``.
+def lane_handles(lanes: Sequence[Lane]) -> list[Patch]:
+    """Return one legend entry for each kind of bar."""
+    from matplotlib.patches import Patch
+
+    colors = {lane.label: lane.color for lane in lanes}
+    if any((lane.bars.outcome == Outcome.LOST).any() for lane in lanes):
+        colors["lost"] = _LOST
+    return [Patch(color=color, label=label) for label, color in colors.items()]
+
+
+def draw_bars(axes: Axes, chart: Chart, from_s: float, until_s: float) -> None:
+    """Draw the bars of a Gantt chart between two times.
 
     An instantaneous event appears as a thin tick.
     """
+    span_s = until_s - from_s
     for lane in chart.lanes:
-        bars = lane.bars.where(lane.bars.start_s <= until_s)
+        bars = lane.bars.where((lane.bars.start_s <= until_s) & (lane.bars.end_s >= from_s))
         duration_s = bars.end_s - bars.start_s
         # Row r extends from r - 0.5 to r + 0.5, and the vertical axis points down.
         top = bars.worker + lane.top - 0.5
         colors = np.where(bars.outcome == Outcome.LOST, _LOST, lane.color)
         # A white outline separates adjacent bars, but it would hide a narrow one.
-        is_wide = duration_s > until_s / 200
-        visible_width_s = np.maximum(duration_s, until_s / 500)
+        is_wide = duration_s > span_s / 200
+        visible_width_s = np.maximum(duration_s, span_s / 500)
         axes.bar(
             bars.start_s,
             height=lane.height,
@@ -316,7 +331,7 @@ def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
             edgecolor="white",
         )
     rows = len(chart.names)
-    axes.set_xlim(0, until_s)
+    axes.set_xlim(from_s, until_s)
     axes.set_ylim(rows - 0.4, -0.6)
     axes.set_yticks(np.arange(rows), chart.names, parse_math=False)
     axes.tick_params(axis="y", length=0, labelsize=min(9, 5 + 90 / rows))

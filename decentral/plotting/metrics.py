@@ -6,9 +6,10 @@ quantity on the horizontal axis. A ``venue`` selects the figure style of a confe
 
 from __future__ import annotations
 
+import itertools
 import math
 import textwrap
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
-Panel = tuple[str, list[str]] | Callable[["Axes"], str]
-"""A horizontal axis with its metrics, or a function that draws a panel and returns a caption."""
+Panel = tuple[str, list[str]]
+"""A horizontal axis with its metrics."""
 Results = Mapping[str, Mapping[str, ArrayLike]]
 """The arrays of shape ``(seeds, evaluations)`` by algorithm and metric."""
 
@@ -55,6 +56,7 @@ AXES = {
 _LABELS = AXES | {"minutes": "simulated time (min)", "hours": "simulated time (h)"}
 
 
+MIRROR_NOTE = "On a log axis, the lower end of an interval mirrors the upper one."
 _THIN = 0.8
 _HIGHLIGHTED = {"linewidth": 2.6, "linestyle": "-", "zorder": 3}
 MOST_NAMES = 24
@@ -145,58 +147,53 @@ def plot_metric(
             given without a metric.
     """
     panels = _choose_panels(results, metric, x, venue)
-    return panels_figure(
-        results, panels, title, log, names, venue, highlight, ax, targets, sampled_workers
-    )
-
-
-def panels_figure(
-    results: Results,
-    panels: Sequence[Panel],
-    title: str = "",
-    log: bool | None = None,
-    names: Mapping[str, str] | None = None,
-    venue: str | None = None,
-    highlight: str | None = None,
-    ax: Axes | Sequence[Axes] | None = None,
-    targets: Mapping[str, float] | None = None,
-    sampled_workers: int | None = None,
-) -> Figure:
-    """Draw a row of panels with the options of :func:`plot_metric`."""
     line_styles = marked_styles(results, highlight)
     size = (0.6 + 3.7 * len(panels), 3.7)
-    columns = len(panels)
-    if callable(panels[0]):  # A network needs more room.
-        size = (4.2 * len(panels), 4.4)
-        if len(panels) == 4:  # In one row, the labels would be too small for a page.
-            size, columns = (11.0, 7.6), 2
     settings = STYLE
     if venue is not None:
         size, settings = paper_style(venue, height=0.7)
     is_for_paper = venue is not None or ax is not None
-    with panels_on(ax, len(panels), size, columns, settings) as (figure, row):
-        notes = [_seeds_note(results)]
-        shows_worst = False
-        headings = set()
-        for axes, panel in zip(row, panels, strict=True):
-            if callable(panel):
-                notes.append(panel(axes))
-                continue
-            axis, metrics = panel
-            shows_worst |= len(metrics) > 1
-            _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
-            _label_panel(axes, axis, metrics[0], sampled_workers, for_paper=is_for_paper)
-            heading = axes.get_title("left")
-            if heading in headings and not is_for_paper:
-                axes.set_title(f"{heading} against {_LABELS[axis]}")
-            headings.add(heading)
-            if targets and metrics[0] in targets:
-                _draw_target(axes, metrics[0], targets[metrics[0]])
-        handles = _legend_handles(results, names or {}, line_styles)
-        if shows_worst:
-            handles += _accuracy_handles(sampled_workers)
+    with panels_on(ax, len(panels), size, len(panels), settings) as (figure, row):
+        remarks = draw_panels(
+            row,
+            results,
+            panels,
+            line_styles,
+            log=log,
+            targets=targets,
+            sampled_workers=sampled_workers,
+            for_paper=is_for_paper,
+        )
+        notes = [seeds_note(results), *itertools.chain(*remarks)]
+        handles = legend_handles(results, panels, names or {}, line_styles, sampled_workers)
         add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else row[0])
     return figure
+
+
+def draw_panels(
+    row: Sequence[Axes],
+    results: Results,
+    panels: Sequence[Panel],
+    line_styles: Mapping[str, Mapping[str, Any]],
+    *,
+    targets: Mapping[str, float] | None,
+    sampled_workers: int | None,
+    log: bool | None = None,
+    for_paper: bool = False,
+) -> list[list[str]]:
+    """Draw curves with the options of :func:`plot_metric`, and return each panel's remarks."""
+    remarks: list[list[str]] = [[] for _ in panels]
+    headings = set()
+    for axes, (axis, metrics), notes in zip(row, panels, remarks, strict=True):
+        _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
+        _label_panel(axes, axis, metrics[0], sampled_workers, for_paper=for_paper)
+        heading = axes.get_title("left")
+        if heading in headings and not for_paper:
+            axes.set_title(f"{heading} against {_LABELS[axis]}")
+        headings.add(heading)
+        if targets and metrics[0] in targets:
+            _draw_target(axes, metrics[0], targets[metrics[0]])
+    return remarks
 
 
 def add_legend_and_notes(
@@ -229,9 +226,7 @@ def marked_styles(names: Collection[str], highlight: str | None) -> dict[str, di
     return line_styles
 
 
-def _choose_panels(
-    results: Results, metric: str | None, x: str, venue: str | None
-) -> list[tuple[str, list[str]]]:
+def _choose_panels(results: Results, metric: str | None, x: str, venue: str | None) -> list[Panel]:
     """Check the arguments of :func:`plot_metric`, and return each panel's axis and metrics."""
     if x == "seconds":
         x = "time_s"
@@ -312,11 +307,14 @@ def _label_panel(
         axes.set_ylabel(FORMULAS.get(metric, " ".join(quantities)))
 
 
-def _legend_handles(
+def legend_handles(
     results: Results,
+    panels: Sequence[Panel],
     names: Mapping[str, str],
     line_styles: Mapping[str, Mapping[str, Any]],
+    sampled_workers: int | None,
 ) -> list[Line2D]:
+    """Return the legend's entries for the algorithms, and for any curves of the worst worker."""
     from matplotlib.lines import Line2D
 
     shown = list(results)[:MOST_NAMES]
@@ -326,6 +324,8 @@ def _legend_handles(
     ]
     if len(results) > len(shown):
         handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
+    if any(len(metrics) > 1 for _, metrics in panels):
+        handles += _accuracy_handles(sampled_workers)
     return handles
 
 
@@ -357,7 +357,8 @@ def _fit_legend(figure: Figure, handles: list[Line2D], title: str, character_in:
     add_legend(figure, handles, columns, title)
 
 
-def _seeds_note(results: Results) -> str:
+def seeds_note(results: Results) -> str:
+    """Return a sentence on the number of seeds and on the meaning of the intervals."""
     counts = {
         np.atleast_2d(values).shape[0]
         for metrics in results.values()
@@ -370,7 +371,7 @@ def _seeds_note(results: Results) -> str:
     return f"Mean of {number} seeds; {shape}: 95% confidence interval of the mean (Student's t)."
 
 
-def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
+def overview_panels(results: Results, x: str) -> list[Panel]:
     """Return the horizontal axis and the one or two metrics of each panel of an overview."""
     recorded = {
         metric
@@ -605,7 +606,7 @@ def _interval(
     lower = lower_end(curve.mean, curve.half_width, is_log=floor is not None)[points]
     upper = (curve.mean + curve.half_width)[points]
     if floor is not None:
-        notes.append("On a log axis, the lower end of an interval mirrors the upper one.")
+        notes.append(MIRROR_NOTE)
     return curve.x[points], lower, upper
 
 

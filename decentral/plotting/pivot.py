@@ -15,6 +15,7 @@ from decentral.analysis.tables import Value, finite_mean, heading_with_unit, uni
 from decentral.errors import InvalidInput
 from decentral.plotting.canvas import lower_end, panels_on
 from decentral.plotting.metrics import (
+    MIRROR_NOTE,
     add_legend_and_notes,
     format_log_axis,
     log_axis,
@@ -84,7 +85,7 @@ def pivot_figure(
         if is_log:
             format_log_axis(axes, axes.get_ylim()[0])
             if np.isfinite(half_widths).any():
-                notes.append("On a log axis, the lower end of an interval mirrors the upper one.")
+                notes.append(MIRROR_NOTE)
         elif np.isnan(means).all():
             axes.set_yticks([])
         add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else axes)
