@@ -122,12 +122,12 @@ def small_scripts(table: Table, quick: bool, checkout: Path = CHECKOUT) -> None:
         (Command("an own algorithm after an edit", ["edited.py"], {}), floor),
     ]
     edits = itertools.count(3)
-    assert " / 2" in OWN_ALGORITHM, "The edit needs a constant in the README's algorithm."
+    assert "0.05" in OWN_ALGORITHM, "The edit needs a constant in the README's algorithm."
 
     def script_s(script: Command, folder: Path, is_cold: bool) -> float:
         (folder / "study.toml").write_text(STUDY, "utf-8")
         (folder / "edited.py").write_text(
-            OWN_ALGORITHM.replace(" / 2", f" / {next(edits)}"), "utf-8"
+            OWN_ALGORITHM.replace("0.05", f"0.05 / {next(edits)}"), "utf-8"
         )
         shutil.rmtree(folder / "runs", ignore_errors=True)  # A stored result would be reused.
         return _cpu_s(script, checkout, folder / "cache", is_cold=is_cold)
