@@ -121,7 +121,7 @@ print(comparison.table(["validation_loss", "time_s", "tokens_per_s", "mfu", "mem
 
 # %% [markdown]
 # This model is far too small for an H100: launching its kernels takes most of a step, so the MFU is
-# below 0.1%, and nearly all the memory is the runtime's own. Optical DFA is a thousand times slower
+# below 0.1%, and nearly all the memory is the runtime's own. Optical DFA is over 100 times slower
 # than the others, because the OPU projects one token's error at a time. With these settings it also
 # learns little more than the frequencies of the bytes. [Optical computing](../docs/optical.md)
 # compares OPUs with GPUs, and [the cost notebook](04_price_it_on_a_cluster.ipynb)

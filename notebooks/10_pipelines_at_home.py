@@ -111,7 +111,7 @@ for label, compressor in compressors.items():
         losses[name].append(metrics["batch_loss"][0, -3:].mean())
         print(
             f"{label:20}{name:8}training loss {losses[name][-1]:.2f}, "
-            f"validation loss without the compressor {metrics['validation_loss'][0, -1]:.2f}"
+            f"validation loss {metrics['validation_loss'][0, -1]:.2f}"
         )
 
 # %%
