@@ -305,14 +305,16 @@ def lane_handles(lanes: Sequence[Lane]) -> list[Patch]:
     return [Patch(color=color, label=label) for label, color in colors.items()]
 
 
-def draw_bars(axes: Axes, chart: Chart, from_s: float, until_s: float) -> None:
-    """Draw the bars of a Gantt chart between two times.
+def draw_bars(axes: Axes, chart: Chart, from_s: float, until_s: float) -> list[Lane]:
+    """Draw the bars of a Gantt chart between two times, and return the drawn part of each lane.
 
     An instantaneous event appears as a thin tick.
     """
     span_s = until_s - from_s
+    drawn = []
     for lane in chart.lanes:
         bars = lane.bars.where((lane.bars.start_s <= until_s) & (lane.bars.end_s >= from_s))
+        drawn.append(lane._replace(bars=bars))
         duration_s = bars.end_s - bars.start_s
         # Row r extends from r - 0.5 to r + 0.5, and the vertical axis points down.
         top = bars.worker + lane.top - 0.5
@@ -337,6 +339,7 @@ def draw_bars(axes: Axes, chart: Chart, from_s: float, until_s: float) -> None:
     axes.tick_params(axis="y", length=0, labelsize=min(9, 5 + 90 / rows))
     axes.grid(axis="y", visible=False)
     axes.set_xlabel("simulated time (s)")
+    return drawn
 
 
 def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:

@@ -27,7 +27,7 @@ from decentral.plotting.metrics import (
     seeds_note,
 )
 from decentral.plotting.network import draw_networks, drawn_graph
-from decentral.plotting.style import colors
+from decentral.plotting.style import SILVER, colors
 from decentral.results.comparison import Comparison
 from decentral.results.result import Result, plot_options
 from decentral.trace.ops import EXCHANGE, MIX, SEND
@@ -43,7 +43,7 @@ _TIMELINE_WORKERS = 6
 _MOST_BARS = 1000
 """The number of bars above which those of a timeline merge into solid strips."""
 _CAPTION_CHARACTERS = 60
-_TITLE_CHARACTERS = 38
+_NAME_CHARACTERS = 15
 _GOSSIP_PATTERNS = (EXCHANGE.pattern, SEND.pattern, MIX.pattern)
 
 
@@ -76,14 +76,14 @@ def overview_figure(results: Comparison, title: str) -> Figure:
         row_lengths = [bool(graph) + 1, *_row_lengths(n_plots)]
     else:
         row_lengths = _row_lengths(bool(graph) + n_plots)
-    size_in = (max(9.6, 4.2 * max(row_lengths)), 1.2 + 3.2 * len(row_lengths))
-    with empty_figure(size_in) as figure:
+    width_in = max(9.6, 4.2 * max(row_lengths)) + _overhang_in(graph)
+    with empty_figure((width_in, 1.2 + 3.2 * len(row_lengths))) as figure:
         cells = _cells(figure, row_lengths)
         if graph:
             axes = figure.add_subplot(next(cells))
             _add_caption(axes, [draw_networks([axes], [("Network", graph, {})])])
         if timelines:
-            _draw_timelines(figure, next(cells), timelines)
+            _draw_timelines(figure, next(cells), timelines, graph)
 
         curve_axes = [figure.add_subplot(next(cells)) for _ in panels]
         line_styles = marked_styles(results.keys(), highlight=None)
@@ -101,6 +101,12 @@ def overview_figure(results: Comparison, title: str) -> Figure:
         )
         add_legend_and_notes(figure, handles, footnote, title, venue=None, users_axes=None)
     return figure
+
+
+def _overhang_in(graph: nx.DiGraph | None) -> float:
+    """Return the further width in inches that long names need on both sides of the network."""
+    lengths = [len(label or "") for _, label in graph.nodes(data="label")] if graph else [0]
+    return 0.15 * max(max(lengths) - _NAME_CHARACTERS, 0)
 
 
 def _row_lengths(count: int) -> list[int]:
@@ -185,34 +191,56 @@ def _is_synchronous(trace: Trace) -> bool:
     return has_common_steps or any(op.is_reduction for op in trace.ops)
 
 
-def _draw_timelines(figure: Figure, cell: SubplotSpec, timelines: Sequence[_Timeline]) -> None:
-    """Draw the same workers during the same seconds under both methods."""
+def _draw_timelines(
+    figure: Figure, cell: SubplotSpec, timelines: Sequence[_Timeline], graph: nx.DiGraph | None
+) -> None:
+    """Draw the same workers under both methods, with a legend above them."""
+    from matplotlib.patches import Patch
+
     asynchronous, synchronous = (timeline.trace for timeline in timelines)
     upper = chart_of(asynchronous, _TIMELINE_WORKERS)
     lower = chart_of(synchronous, _TIMELINE_WORKERS, like=upper)
-    window_s = _window_s(upper, lower, min(asynchronous.horizon_s, synchronous.horizon_s))
+    span_s = min(_span_s(upper, lower), asynchronous.horizon_s, synchronous.horizon_s) or 1.0
     rows = cell.subgridspec(3, 1, height_ratios=(1, 6, 6))
     legend_axes, *column = (figure.add_subplot(rows[row]) for row in range(3))
+    lanes = []
     for axes, chart, (result, trace) in zip(column, (upper, lower), timelines, strict=True):
-        draw_bars(axes, chart, *window_s)
-        axes.set_title(textwrap.fill(_timeline_title(result), _TITLE_CHARACTERS), pad=4)
+        # Both show the first synchronization, unless the asynchronous run has ended by then.
+        from_s = max(0.0, min(_first_message_s(lower) - span_s / 2, trace.horizon_s - span_s))
+        named = chart._replace(names=_row_names(chart, graph))
+        lanes += draw_bars(axes, named, from_s, from_s + span_s)
+        axes.set_title(_timeline_title(result), pad=4, wrap=True)
         sample = f"{len(chart.workers)} of {trace.n_workers:,}\n" if chart.note else ""
         axes.set_ylabel(f"{sample}workers")
         axes.tick_params(axis="y", labelsize=min(8, 48 / len(chart.names)))
     column[0].set_xlabel("")
-    column[0].tick_params(labelbottom=False)
-    handles = lane_handles([*upper.lanes, *lower.lanes])
+    column[0].tick_params(labelbottom=column[0].get_xlim() != column[1].get_xlim())
+
+    handles = lane_handles(lanes)
+    if asynchronous.duration_s is not None:
+        handles.append(Patch(facecolor="white", edgecolor=SILVER, label="idle"))
     legend_axes.set_axis_off()
     legend = legend_axes.legend(
         handles=handles,
         loc="center right",
-        ncols=3,
+        ncols=2 if asynchronous.has_stages else 5,
         fontsize=8,
         handlelength=1,
         columnspacing=1,
         borderaxespad=0,
     )
     legend.set_in_layout(False)
+
+
+def _row_names(chart: Chart, graph: nx.DiGraph | None) -> list[str]:
+    """Return the workers' names in the network, or their numbers if a name is too long."""
+    names = list(chart.names)
+    if graph:
+        for row, worker in enumerate(chart.workers):
+            names[row] = graph.nodes[worker].get("label") or names[row]
+    if max(map(len, names)) > _NAME_CHARACTERS:
+        names[: len(chart.workers)] = map(str, chart.workers)
+    return names
 
 
 def _timeline_title(result: Result) -> str:
@@ -223,17 +251,15 @@ def _timeline_title(result: Result) -> str:
     return f"{name} computes {share:.0%} of the time"
 
 
-def _window_s(asynchronous: Chart, synchronous: Chart, horizon_s: float) -> tuple[float, float]:
-    """Return a short interval in which the synchronous method communicates for the first time."""
+def _span_s(asynchronous: Chart, synchronous: Chart) -> float:
+    """Return the length of the interval that both timelines show."""
     # The interval grows to show the end of asynchronous local steps, while bars stay legible.
     span_s = max(asynchronous.beginning_s, 1.5 * _first_message_s(asynchronous))
-    span_s = min(span_s, horizon_s) or 1.0
     for chart in (asynchronous, synchronous):
         starts_s = np.sort(np.concatenate([lane.bars.start_s for lane in chart.lanes]))
         if len(starts_s) > _MOST_BARS and starts_s[_MOST_BARS] > 0:
             span_s = min(span_s, starts_s[_MOST_BARS])
-    from_s = max(0.0, min(_first_message_s(synchronous) - span_s / 2, horizon_s - span_s))
-    return from_s, from_s + span_s
+    return span_s
 
 
 def _first_message_s(chart: Chart) -> float:

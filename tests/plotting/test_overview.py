@@ -1,5 +1,6 @@
 """The overview of a run shows timelines where they tell the methods apart."""
 
+import networkx as nx
 import numpy as np
 import pytest
 
@@ -13,11 +14,11 @@ GOSSIP = decentral.Gossip(0.05)
 ALL_REDUCE = decentral.SGD(0.05)
 
 
-def overview(first, second, n=8, cluster=CLUSTER, stop=30.0, **options):
+def overview(first, second, n=8, cluster=CLUSTER, stop=30.0, graph="ring", **options):
     """Return the timelines of a comparison's overview, and the titles of the other panels."""
     problem = decentral.problem.quadratic(n=n, d=2, noise=0.1)
     methods = {"First": first, "Second": second}
-    runs = decentral.compare(problem, "ring", methods, cluster=cluster, stop=stop, **options)
+    runs = decentral.compare(problem, graph, methods, cluster=cluster, stop=stop, **options)
     figure = overview_figure(runs, "")
     figure.draw_without_rendering()
     assert "\n" not in figure.get_supxlabel()
@@ -67,8 +68,11 @@ def test_runs_without_a_trace_keep_the_consensus_distance():
     assert "Consensus distance" in titles
 
 
-def test_the_timeline_of_long_rounds_shows_the_first_average():
-    (_, lower), _ = overview(GOSSIP, decentral.LocalSGD(0.05, local_steps=100), stop=300.0)
+@pytest.mark.parametrize(
+    "stop", [300.0, decentral.StopAtGradients(1200)], ids=["time", "gradients"]
+)
+def test_the_timeline_of_long_rounds_shows_the_first_average(stop):
+    (_, lower), _ = overview(GOSSIP, decentral.LocalSGD(0.05, local_steps=100), stop=stop)
     from_s, until_s = lower.get_xlim()
     assert from_s < 200 < until_s < from_s + 30
     _, communication = lower.containers
@@ -80,3 +84,9 @@ def test_any_number_of_workers_gets_an_overview(n):
     timelines, titles = overview(GOSSIP, ALL_REDUCE, n, decentral.Cluster(), stop=3.0)
     assert [len(axes.get_yticks()) for axes in timelines] == [min(n, 6)] * 2
     assert "Suboptimality" in titles
+
+
+def test_long_names_leave_room_for_the_timelines():
+    graph = nx.cycle_graph([f"gpu-node-{index}.us-east-1.compute.internal" for index in range(8)])
+    (upper, _), _ = overview(GOSSIP, ALL_REDUCE, graph=graph)
+    assert upper.get_position().width > 0.3
