@@ -364,3 +364,11 @@ def test_rescale_gives_the_mean_of_the_optima_or_is_rejected(name):
         else:
             mean = np.mean([result.model(seed=seed) for seed in seeds])
             assert mean == pytest.approx(1.0, abs=0.07), protocol
+
+
+@pytest.mark.slow
+def test_a_round_with_too_few_gradients_for_all_workers_is_named_in_the_warning():
+    problem = decentral.problem.quadratic(n=4, d=2)
+    protocol = decentral.AllReduce(batches="speed", per_round=3)
+    with pytest.warns(decentral.errors.RunWarning, match="Increase protocol.per_round"):
+        decentral.simulate(problem, "ring", decentral.SGD(0.05), protocol, stop=50.0)

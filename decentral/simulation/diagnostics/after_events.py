@@ -97,11 +97,14 @@ def unused_workers(setup: Setup) -> Iterator[str]:
             0 < len(unused) < len(counts)
             and counts[counts > 0].mean() >= np.log(len(counts)) + MANY_CONTRIBUTIONS
         ):
+            advice = "Check their speeds, links and outages, or use a protocol that waits for them."
+            per_round = getattr(setup.protocol, "per_round", None)
+            if per_round and per_round < events.n_workers:
+                advice = f"Increase protocol.per_round, which is only {per_round}."
             yield (
                 f"no gradient of {len(unused)} of {len(counts)} workers was ever applied in seed "
                 f"{seed_run.seed or 0}, so the model has not seen their data. The workers in "
-                f"question: {listed_workers(seed_run.labels, unused)}. Check their speeds, links "
-                "and outages, or use a protocol that waits for them."
+                f"question: {listed_workers(seed_run.labels, unused)}. {advice}"
             )
             return
 
