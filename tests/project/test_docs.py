@@ -2,6 +2,7 @@
 links are valid.
 """
 
+import ast
 import json
 import re
 import runpy
@@ -113,14 +114,15 @@ def decimals(text):
     return [float(number) for number in re.findall(r"\d+\.\d+(?:e-\d+)?", text)]
 
 
-def test_an_algorithm_takes_twenty_lines_as_the_readme_says():
-    algorithm = next(block.text for block in README if "decentral.Algorithm" in block.text)
-    assert len([line for line in algorithm.splitlines() if line.strip()]) <= 20
+def test_an_algorithm_takes_three_lines_as_the_readme_says():
+    (example,) = (block.text for block in README if "WithInbox" in block.text)
+    (algorithm,) = (node for node in ast.parse(example).body if isinstance(node, ast.ClassDef))
+    assert len(ast.get_source_segment(example, algorithm).splitlines()) == 3
 
 
 @pytest.mark.slow
 def test_getting_started_shows_the_output_of_the_quickstart(tmp_path, monkeypatch):
-    # The demo runs with the compiler's optimizations.
+    # Users run the quickstart with the compiler's optimizations.
     monkeypatch.delenv("XLA_FLAGS", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
     command = [sys.executable, "-m", "decentral", "run", "quickstart"]
@@ -250,7 +252,7 @@ def formats_page(output):
 def getting_started_page(output):
     """Check that the page shows what its Python code prints.
 
-    Its first output is that of the demo.
+    Its first output is that of the quickstart.
     """
     _, *shown = (
         block.text for block in blocks("docs/getting_started.md") if block.language == "text"
