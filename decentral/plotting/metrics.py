@@ -289,12 +289,17 @@ def _label_panel(
     A panel for a paper has no title, so the metric's name labels the vertical axis.
     """
     import matplotlib
-    from matplotlib.ticker import EngFormatter
+    from matplotlib.ticker import EngFormatter, LogLocator, NullFormatter
 
     axes.set_xlabel(_LABELS.get(x, x))
     is_counter = x in AXES and x not in ("time_s", "epochs")
     if is_counter:
         axes.xaxis.set_major_formatter(EngFormatter(sep=""))
+    left, right = axes.get_xlim()
+    if is_counter and axes.get_xscale() == "log" and right < 100 * left:
+        # On such a short axis, matplotlib would print labels of minor ticks that overlap.
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        axes.xaxis.set_minor_formatter(NullFormatter())
     # This also applies to ticks that matplotlib creates later.
     axes.tick_params(which="both", labelsize=matplotlib.rcParams["xtick.labelsize"])
     name = metric_name(metric, sampled_workers)

@@ -38,3 +38,16 @@ def test_a_curve_skips_the_evaluations_that_follow_an_average():
     (axes,) = plot_metric(curves, "consensus_distance").axes
     assert axes.lines[0].get_xdata().tolist() == [0, 1, 3, 5]
     assert 1e-3 < axes.get_ylim()[0] < 1e-2
+
+
+def test_a_short_axis_of_bytes_has_few_labels_in_one_notation():
+    loss = np.array([[1.0, 0.5]])
+    curves = {
+        "diloco": {"bytes": np.array([[1.6e5, 2.5e5]]), "loss": loss},
+        "gossip": {"bytes": np.array([[7e5, 1.5e6]]), "loss": loss},
+    }
+    (axes,) = plot_metric(curves, "loss", x="bytes").axes
+    left, right = axes.get_xlim()
+    labels = axes.get_xticklabels(which="both")
+    shown = {label.get_text() for label in labels if left <= label.get_position()[0] <= right}
+    assert shown - {""} == {"200k", "500k", "1M"}
