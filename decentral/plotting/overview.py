@@ -30,7 +30,7 @@ from decentral.plotting.network import draw_networks, drawn_graph
 from decentral.plotting.style import SILVER, colors
 from decentral.results.comparison import Comparison
 from decentral.results.result import Result, plot_options
-from decentral.trace.ops import EXCHANGE, MIX, SEND
+from decentral.trace.ops import EXCHANGE, LEAVE, MIX, SEND
 from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ _MOST_BARS = 1000
 """The number of bars above which those of a timeline merge into solid strips."""
 _CAPTION_CHARACTERS = 60
 _NAME_CHARACTERS = 15
+_CONSENSUS: Panel = ("time_s", ["consensus_distance"])
 _GOSSIP_PATTERNS = (EXCHANGE.pattern, SEND.pattern, MIX.pattern)
 
 
@@ -59,12 +60,15 @@ def overview_figure(results: Comparison, title: str) -> Figure:
     """Draw the network, short timelines, and the main metrics.
 
     The timelines need an asynchronous and a synchronous method. They replace the consensus
-    distance, unless all methods gossip. On real devices, a panel shows the throughput.
+    distance, unless all methods gossip or events take no time. On real devices, a panel shows
+    the throughput.
     """
     graph = _network(results)
     timelines, all_gossip = _select_timelines(results)
     has_throughput = all(result.performance for result in results)
-    panels = _curve_panels(results, has_timelines=bool(timelines), all_gossip=all_gossip)
+    panels = _curve_panels(results, has_timelines=bool(timelines))
+    if timelines and not all_gossip and timelines[0].trace.duration_s is not None:
+        panels = [panel for panel in panels if panel != _CONSENSUS]
     if has_throughput:
         panels = panels[:1]
     if "stand_in" in results[0].info:
@@ -131,18 +135,15 @@ def _network(results: Comparison) -> nx.DiGraph | None:
     return None
 
 
-def _curve_panels(results: Comparison, *, has_timelines: bool, all_gossip: bool) -> list[Panel]:
+def _curve_panels(results: Comparison, *, has_timelines: bool) -> list[Panel]:
     """Choose the curves, of which the first shows the main metric against time."""
     panels = overview_panels(results.metrics, "time_s")
-    consensus = ("time_s", ["consensus_distance"])
     against_bytes = [("bytes", metrics) for _, metrics in panels[:1]]
     all_send = all(np.any(result.metrics.get("bytes", 0)) for result in results)
     if has_unequal_traffic(results.metrics):
-        panels[1:] = against_bytes + [panel for panel in panels[1:] if panel == consensus]
+        panels[1:] = against_bytes + [panel for panel in panels[1:] if panel == _CONSENSUS]
     elif has_timelines and all_send:
         panels[1:1] = against_bytes
-    if has_timelines and not all_gossip:
-        return [panel for panel in panels if panel != consensus]
     return panels
 
 
@@ -174,7 +175,10 @@ def _select_timelines(results: Comparison) -> tuple[list[_Timeline], bool]:
     first: dict[bool, _Timeline] = {}
     all_gossip = True
     for result in results:
-        trace = result.trace
+        try:
+            trace = result.trace
+        except DecentralError:  # A damaged file of events need not cost the user the curves.
+            continue
         if trace is None:
             continue
         all_gossip &= any(op.pattern in _GOSSIP_PATTERNS for op in trace.ops)
@@ -218,7 +222,9 @@ def _draw_timelines(
 
     handles = lane_handles(lanes)
     if asynchronous.duration_s is not None:
-        handles.append(Patch(facecolor="white", edgecolor=SILVER, label="idle"))
+        has_outages = any(trace.counts.get(LEAVE.name) for _, trace in timelines)
+        label = "idle or down" if has_outages else "idle"
+        handles.append(Patch(facecolor="white", edgecolor=SILVER, label=label))
     legend_axes.set_axis_off()
     legend = legend_axes.legend(
         handles=handles,

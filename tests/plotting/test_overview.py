@@ -3,6 +3,7 @@
 import networkx as nx
 import numpy as np
 import pytest
+from matplotlib.text import Text
 
 import decentral
 from decentral.plotting.overview import overview_figure
@@ -60,6 +61,26 @@ def test_gossip_methods_alone_keep_the_consensus_distance(other, expected):
     timelines, titles = overview(GOSSIP, other)
     assert names(timelines) == expected
     assert "Consensus distance" in titles
+
+
+def test_runs_in_ideal_time_keep_the_consensus_distance():
+    timelines, titles = overview(GOSSIP, ALL_REDUCE, cluster=None)
+    assert names(timelines) == ["First", "Second"]
+    assert "Consensus distance" in titles
+
+
+def test_the_legend_does_not_call_a_crashed_worker_idle():
+    cluster = decentral.Cluster(links={"latency_s": 0.2}, faults={"down": [[0, 2.0, 8.0]]})
+    (upper, _), _ = overview(GOSSIP, ALL_REDUCE, cluster=cluster)
+    assert "idle or down" in {text.get_text() for text in upper.figure.findobj(Text)}
+
+
+def test_a_damaged_trace_leaves_the_curves(tmp_path):
+    overview(GOSSIP, ALL_REDUCE, out=tmp_path / "run")
+    next((tmp_path / "run").glob("trace_*.npz")).write_text("damaged")
+    figure = overview_figure(decentral.load(tmp_path / "run"), "")
+    titles = {axes.get_title("left") for axes in figure.axes}
+    assert titles >= {"Suboptimality", "Consensus distance"}
 
 
 def test_runs_without_a_trace_keep_the_consensus_distance():
