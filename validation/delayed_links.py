@@ -241,7 +241,7 @@ The live runs were measured before live processes emulated that latency and sync
 ### The all-reduce of Open MPI
 
 Open MPI 4.1.4 ran over TCP, once with its own choice of algorithm and once with its ring. Our default, `collective = "auto"`, stands for a library that
-knows the network, so it is faster than Open MPI's default.
+knows the network, so it is faster than Open MPI's default. The scenario `demo_ring` has a third of the demo's latencies.
 
 {all_reduce}
 

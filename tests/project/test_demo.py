@@ -4,13 +4,19 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import decentral
+from decentral.cli import main
 from decentral.experiment.spec import load_spec
 from decentral.plotting.overview import overview_figure
 from tests.helpers.pages import blocks, demo_commands, inline_commands
 from tests.helpers.paths import ROOT
+
+
+def final_errors(runs):
+    return {run.name: run.metrics["suboptimality"][:, -1].mean() for run in runs}
 
 
 @pytest.mark.slow
@@ -30,15 +36,16 @@ def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     assert lines[-1].endswith("runs/demo-001/overview.png")
 
     runs = decentral.load(tmp_path / "runs" / "demo-001")
-    error = {run.name: run.metrics["suboptimality"][:, -1].mean() for run in runs.values()}
+    error = final_errors(runs)
     sent = {run.name: run.metrics["bytes"][:, -1].mean() for run in runs.values()}
     methods = load_spec("demo").algorithms
-    assert (methods["gossip"].alpha, methods["a2cid2"].momentum_time_factor) == (0.5, 1)
-    gossip, a2cid2 = error.pop("gossip"), error.pop("a2cid2")
-    assert methods["gossip"].step_sizes == "paper"
-    assert gossip > 1.5 * a2cid2 > 9 * max(error.values())
-    titles = [axes.get_title("left") for axes in overview_figure(runs, "").axes]
-    assert len(set(titles) - {""}) == 4
+    assert methods["a2cid2"].momentum_time_factor == 1
+    assert methods["gossip"].step_sizes == methods["a2cid2"].step_sizes == "cluster"
+    assert error["a2cid2"] == pytest.approx(error["diloco"], rel=0.2)
+    assert 1.5 * error["a2cid2"] < error["gossip"] < min(error["all_reduce"], error["dadao"])
+    figure = overview_figure(runs, "")
+    assert "All-reduce computes 9% of the time" in [axes.get_title("left") for axes in figure.axes]
+    assert "\n" not in figure.get_supxlabel()
     assert sent["gossip"] == sent["a2cid2"] == sent["dadao"] > 5 * sent["all_reduce"]
 
     readme = blocks("README.md")
@@ -46,3 +53,27 @@ def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     _, *cost_tables = (block.text for block in readme if block.language == "text")
     for table in cost_tables:
         assert set(table.splitlines()) <= set(lines)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "leaders"),
+    [
+        ("cluster.latency_factor=3", {"a2cid2", "gossip"}),
+        ("cluster.latency_factor=0.333", {"a2cid2", "diloco"}),
+        ("cluster.compute.mean_s=0.025", {"a2cid2"}),
+        ("problem.partition=label", {"all_reduce", "diloco"}),
+    ],
+    ids=["slower links", "faster links", "faster workers", "sorted digits"],
+)
+def test_all_methods_of_the_demo_learn_after_a_change(tmp_path, capsys, change, leaders):
+    assert main(["run", "demo", "--set", change, "--out", str(tmp_path / "run")]) == 0
+    assert "warning" not in capsys.readouterr().err
+
+    runs = decentral.load(tmp_path / "run")
+    assert len(runs) == 5
+    for run in runs:
+        errors = run.metrics["suboptimality"]
+        assert np.all(errors[:, -1] < errors[:, 0] / 5), run.name
+    error = final_errors(runs)
+    assert set(sorted(error, key=error.get)[: len(leaders)]) == leaders
