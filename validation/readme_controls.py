@@ -1,8 +1,9 @@
 """Try to overturn the comparisons of the README, by changing the settings on which they depend.
 
-    python -m validation.readme_controls [demo] [latency] [throughput] [optical]
+    python -m validation.readme_controls [PART ...]
 
-Each part takes at most five CPU minutes.
+The parts are demo, protocols, baselines, throughput and optical. Each takes at most ten
+CPU minutes.
 """
 
 import sys
@@ -11,71 +12,65 @@ import tempfile
 import decentral
 from decentral import cost
 from decentral._internal.config.overrides import read_tables
-from paper_figures.methods.latency import ERROR, SGD, rows_at
-
-GOSSIP_METHODS = ["gossip", "a2cid2"]
-RATE = "protocol.exchanges_per_time_unit"
+from paper_figures.methods.latency import ERROR, SGD, Point, rows_at
 
 
-def retuned_demo(title, names, *overrides):
-    """Print the demo's results after a change, with the best of seven learning rates."""
-    spec = read_tables("demo", overrides=overrides)
-    methods = {table.get("name", table["kind"]): table for table in spec["algorithm"]}
-    grids = {}
-    for name in names:
-        if "optimizer" in methods[name]:
-            center = methods[name]["optimizer"]["learning_rate"]
-            rates = [center * 2.0**power for power in range(-4, 3)]
-            grids[name] = {"optimizer": {"learning_rate": rates}}
-    spec |= {"algorithm": [methods[name] for name in names], "record": {"count": 2}}
-    if grids:
-        spec["tune"] = {"seeds": 1, "algorithm": grids}
+def print_errors(point, methods, search):
     with tempfile.TemporaryDirectory() as folder:
+        for row in rows_at(point, methods, search, folder):
+            print(point, row["algorithm"], row[ERROR], row["tuned"], flush=True)
+
+
+def print_demo(*overrides):
+    with tempfile.TemporaryDirectory() as folder:
+        spec = read_tables("demo", overrides=overrides)
         runs = decentral.run(spec, out=f"{folder}/run", plot=False)
-        columns = ["suboptimality", "suboptimality_workers", "consensus_distance", "bytes"]
-        print(f"\n{title}\n{runs.table(columns)}", flush=True)
+        print(*overrides, runs.table(["suboptimality", ERROR]), sep="\n", flush=True)
 
 
 def demo():
-    damped = ["algorithm.gossip.step_sizes=cluster"]
-    retuned_demo("Gossip with the default exchange weights", ["gossip"], *damped)
-    longer = ["algorithm.a2cid2.momentum_time_factor=128.0"]
-    retuned_demo("A2CiD2 with a longer gossip momentum", ["a2cid2"], *longer)
-    fewer = [f"algorithm.{name}.{RATE}=1.0" for name in GOSSIP_METHODS]
-    retuned_demo("One exchange per gradient", GOSSIP_METHODS, *fewer)
-    retuned_demo("IID data", [*GOSSIP_METHODS, "all_reduce", "diloco"], "problem.partition=iid")
-    synchronous = ["all_reduce", "diloco"]
-    rings = [f"algorithm.{name}.protocol.collective=ring_by_rank" for name in synchronous]
-    retuned_demo("A ring all-reduce, as in real libraries", synchronous, *rings)
-    theory = ["algorithm.dadao.L_factor=1.0", "algorithm.dadao.mu_factor=1.0"]
-    retuned_demo("DADAO with its default step sizes", ["dadao"], *theory)
-    paper = ["algorithm.a2cid2.step_sizes=paper"]
-    try:
-        retuned_demo("A2CiD2 with the constants for instant messages", ["a2cid2"], *paper)
-    except decentral.errors.RunFailed as error:
-        print(error)
+    """Change one setting of the demo at a time, as a reader would, without tuning again."""
+    print_demo("cluster.latency_factor=3")
+    print_demo("cluster.latency_factor=0.333")
+    print_demo("problem.partition=label")
+    print_demo(
+        "algorithm.all_reduce.protocol.kind=all_reduce",
+        "algorithm.all_reduce.protocol.collective=ring_by_rank",
+        "algorithm.diloco.protocol.collective=ring_by_rank",
+    )
+    print_demo("algorithm.dadao.L_factor=1.0", "algorithm.dadao.mu_factor=1.0")
 
 
-def print_errors(point, methods, grid):
-    with tempfile.TemporaryDirectory() as folder:
-        for row in rows_at(*point, methods, grid, folder):
-            print(*point, row["algorithm"], row[ERROR], flush=True)
-
-
-def latency():
-    """Give A2CiD2 other protocols on slow links, and give DiLoCo further trials."""
+def protocols():
+    """Give A2CiD2 other protocols, and replace R-FAST by tracking on the events of gossip."""
     a2cid2 = decentral.A2CiD2(SGD, rescale="realized_rate")
     blocking = {rule: (a2cid2, decentral.Rendezvous(pairing=rule)) for rule in ("fair", "released")}
     grid = {"learning_rate": [0.1, 0.3, 0.9, 2.7], "momentum_time_factor": [1.0, 2.0, 4.0]}
-    print_errors(("iid", 10), blocking, grid)
+    print_errors(Point("iid", 10 / 3), blocking, grid)
+    print_errors(Point("iid", 1 / 30, 0.3), {"Poisson": (a2cid2, decentral.Poisson())}, grid)
+    pairwise = {"pairwise tracking": (decentral.GradientTracking(SGD), decentral.Poisson())}
+    for partition in ("iid", "label"):
+        print_errors(Point(partition, 1), pairwise, {"auto": True})
+
+
+def baselines():
+    """Give all-reduce and DiLoCo further trials."""
+    nesterov = decentral.SGD(SGD | {"nesterov": True, "momentum": 0.5}, rescale="realized_rate")
+    all_reduce = {"all-reduce": (nesterov, decentral.AllReduce(batches="speed", per_round=60))}
+    grid = {"learning_rate": [1.4, 2.0, 2.8, 4.0, 5.7, 8.0], "momentum": [0.3, 0.5, 0.7, 0.8]}
+    print_errors(Point("iid", 1), all_reduce, grid)
     grid = {
-        "learning_rate": [0.1, 0.3, 0.9],
+        "learning_rate": [0.35, 0.7, 1.4],
         "outer_learning_rate": [1.0, 1.4, 2.0, 4.0],
         "outer_momentum": [0.0, 0.5],
     }
     diloco = decentral.DiLoCo(SGD, rescale="realized_rate")
-    # With these lengths, the last round ends just before the stop.
-    rounds_s = {("iid", 30): (3.3, 10.0, 30.0), ("iid", 10): (3.2, 6.6), ("label", 10): (1.0,)}
+    rounds_s = {
+        Point("iid", 10): (2.6, 3.3, 10.0),
+        Point("iid", 10 / 3): (1.76, 3.2, 6.6),
+        Point("label", 10 / 3): (1.0,),
+        Point("label", 10): (0.9, 3.3),
+    }
     for point, lengths_s in rounds_s.items():
         methods = {
             f"rounds of {round_s} s": (diloco, decentral.Rounds(round_s=round_s))
@@ -112,6 +107,7 @@ def optical():
 
 
 if __name__ == "__main__":
-    controls = {control.__name__: control for control in (demo, latency, throughput, optical)}
+    parts = (demo, protocols, baselines, throughput, optical)
+    controls = {control.__name__: control for control in parts}
     for name in sys.argv[1:] or controls:
         controls[name]()

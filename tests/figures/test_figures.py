@@ -465,13 +465,26 @@ def test_the_gallery_quotes_the_recorded_measurements():
 
 
 def test_the_figure_on_latency_shows_what_the_readme_says():
-    panels = import_script(*find_scripts("latency")).draw().axes
-    iid, by_label = ({line.get_label(): line.get_ydata() for line in axes.lines} for axes in panels)
+    script = import_script(*find_scripts("latency"))
+    panels = script.draw().axes
+    latency, bandwidth, by_label = (
+        {line.get_label(): line.get_ydata() for line in axes.lines} for axes in panels
+    )
+    paper, tuned = "A2CiD2 with its paper's momentum", "A2CiD2 with our tuned momentum"
+    for errors in (latency, bandwidth, by_label):
+        assert [len(curve) for curve in errors.values()] == [3] * 7
+
     is_slow = panels[0].lines[0].get_xdata() > 80
-    a2cid2 = iid.pop("A2CiD2")
-    assert len(iid) == 4
-    assert np.array_equal(1.5 * a2cid2 < np.min(list(iid.values()), axis=0), is_slow)
+    assert np.array_equal(1.5 * latency[paper] < latency["DiLoCo"], is_slow)
+    assert np.array_equal(latency[tuned], np.min(list(latency.values()), axis=0))
+    assert np.array_equal(bandwidth["DiLoCo"], np.min(list(bandwidth.values()), axis=0))
     assert np.all(by_label["DiLoCo"] < 1.5 * np.min(list(by_label.values()), axis=0))
+    assert np.all(3 * by_label[tuned] < by_label[paper])
+
+    for row in map(json.loads, script.TABLE.read_text().splitlines()):
+        assert row[script.ERROR]["half_width"] < row[script.ERROR]["mean"] / 2
+        if row["algorithm"] == "A2CiD2":
+            assert row["tuned"]["momentum_time_factor"] == 1
 
 
 def test_command_line_rejects_invalid_input(root, monkeypatch, capsys):
