@@ -190,7 +190,7 @@ class WithInbox(Algorithm[InboxState]):
     port_weights: PerWorker | None = dataclasses.field(default=None, kw_only=True, repr=False)
     in_rounds: bool | None = dataclasses.field(default=None, kw_only=True, repr=False)
 
-    def step(self, state: Any, gradient: PyTree, inbox: Inbox) -> Any:
+    def step(self, state: Any, gradient: PyTree, inbox: Inbox, /) -> Any:
         """Return the worker's state after a gradient.
 
         Args:
