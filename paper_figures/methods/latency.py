@@ -6,8 +6,8 @@ For your own network, copy the file and change NETWORK and TABLE.
 """
 
 import json
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 import matplotlib.pyplot as plt
 import networkx as nx
@@ -31,7 +31,8 @@ TUNED_A2CID2 = "A2CiD2 with our tuned momentum"
 SEARCH = {"auto": True, "A2CiD2.momentum_time_factor": [1.0]}
 
 
-class Point(NamedTuple):
+@dataclass(frozen=True)
+class Point:
     """A partition of the data, and a change to all links of the network.
 
     If ``transfer_s`` is given, the links are narrowed until one model takes that long to send.
@@ -93,7 +94,7 @@ def rows_at(point, methods, search=SEARCH, folder=FOLDER):
     )
     latency_s = np.median([link["latency_s"] for link in graph.edges.values()])
     for row, run in zip(json.loads(runs.table([ERROR, "bytes"], format="json")), runs, strict=True):
-        yield row | point._asdict() | {"latency_s": latency_s, "tuned": run.info["tuned"]}
+        yield row | asdict(point) | {"latency_s": latency_s, "tuned": run.info["tuned"]}
 
 
 LOOKS = {
@@ -126,6 +127,8 @@ def draw_method(axes, rows, **style):
 def draw(runs=None):
     """Draw the stored table, which takes the place of run folders."""
     rows = [json.loads(line) for line in TABLE.read_text().splitlines()]
+    for row in rows:
+        row["point"] = Point(row["partition"], row["latency_factor"], row["transfer_s"])
     names = dict.fromkeys(row["algorithm"] for row in rows)
     styles = {name: {"label": name, "color": colors(names)[name], "marker": "D"} for name in names}
     for name, changes in LOOKS.items():
@@ -135,7 +138,7 @@ def draw(runs=None):
         figure = plt.Figure(figsize=(9, 4.4), layout="constrained")
         (panels,) = figure.subplots(1, len(PANELS), sharey=True, squeeze=False)
         for axes, (title, points) in zip(panels, PANELS.items(), strict=True):
-            of_panel = [row for row in rows if Point(*map(row.get, Point._fields)) in points]
+            of_panel = [row for row in rows if row["point"] in points]
             for name, style in styles.items():
                 draw_method(axes, [row for row in of_panel if row["algorithm"] == name], **style)
             quantity = "time to send one model" if points[0].transfer_s else "median latency"
