@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.cli import main
+from decentral.cli.main import main
 from decentral.experiment.spec import load_spec
 from decentral.plotting.overview import overview_figure
 from tests.helpers.pages import blocks, demo_commands, inline_commands
