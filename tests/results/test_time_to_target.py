@@ -346,7 +346,7 @@ def test_a_folder_accepts_another_order_and_names_what_differs(race):
     assert list(compared(backward).keys()) == list(backward)
     with pytest.raises(decentral.InvalidInput, match="differs in the seeds\\."):
         compared(seeds=2)
-    with pytest.raises(decentral.InvalidInput, match="differs in its topology"):
+    with pytest.raises(decentral.InvalidInput, match="differs in the graph"):
         compared(topology="star")
     with pytest.raises(decentral.InvalidInput, match=r"of never, which differs in its .*settings"):
         compared(methods | {"never": decentral.Gossip(0.1)})
