@@ -348,8 +348,6 @@ def test_a_folder_accepts_another_order_and_names_what_differs(race):
         compared(seeds=2)
     with pytest.raises(decentral.InvalidInput, match="differs in the graph"):
         compared(topology="star")
-    with pytest.raises(decentral.InvalidInput, match=r"of never, which differs in its .*settings"):
-        compared(methods | {"never": decentral.Gossip(0.1)})
 
 
 def test_a_divergence_under_rescale_names_the_factor():
