@@ -51,11 +51,13 @@ LINES: tuple[str | tuple, ...] = (
     (0, (9, 2)),
 )
 """The line styles of algorithms, starting with solid, dashed and dotted."""
+_BUILT_IN_LINES = (*LINES, (0, (9, 1.5, 1, 1.5)))
+"""The line styles of the built-in algorithms, which need more than the others choose from."""
 _MARKERS = "os^DvPX*"
 _PREFERRED = {
     name: (color, line)
     for line, names in zip(
-        (*LINES, (0, (9, 1.5, 1, 1.5))),
+        _BUILT_IN_LINES,
         (
             "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd diloco",
             "continuized pipedream noloco msda adom gradienttracking sgp choco",
@@ -168,7 +170,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
 
 def with_marker(style: dict[str, Any]) -> dict[str, Any]:
     """Add a marker to one of the :func:`styles`, so that they also differ in gray."""
-    index = _PALETTE.index(style["color"]) + 3 * LINES.index(style["linestyle"])
+    index = _PALETTE.index(style["color"]) + 3 * _BUILT_IN_LINES.index(style["linestyle"])
     return style | {"marker": _MARKERS[index % len(_MARKERS)], "markersize": 4.5}
 
 
