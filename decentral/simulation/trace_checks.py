@@ -140,16 +140,9 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
         )
         raise Conflict("trace", message)
     is_coupled = bool(problem.stages.params.tied) or algorithm.clip is not None
-    steps = sum(trace.counts[op.name] for op in trace.ops if op.instruction.endswith("step"))
-    passes = sum(
-        trace.counts[op.name]
-        for op in trace.ops
-        if op.instruction in ("backward", "turn", "update")
-    )
-    # Each worker may be in the middle of an update when the trace ends.
-    has_other_updates = (
-        algorithm.steps_jointly
-        and not 0 <= passes / algorithm.accumulate - steps <= trace.n_workers
+    has_other_updates = algorithm.steps_jointly and not all(
+        _accumulates(trace.of_seed(seed_index), algorithm.accumulate)
+        for seed_index in range(len(trace.seed_runs))
     )
     if is_coupled != any(op.instruction == "joint_step" for op in trace.ops) or has_other_updates:
         message = (
@@ -157,3 +150,15 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
             "trace of this algorithm."
         )
         raise Conflict("trace", message)
+
+
+def _accumulates(trace: Trace, passes_per_step: int) -> bool:
+    """Return whether the stages of one seed take a step after so many backward passes."""
+    steps = sum(trace.counts[op.name] for op in trace.ops if op.instruction.endswith("step"))
+    passes = sum(
+        trace.counts[op.name]
+        for op in trace.ops
+        if op.instruction in ("backward", "turn", "update")
+    )
+    # Each worker may be in the middle of an update when the trace ends.
+    return 0 <= passes / passes_per_step - steps <= trace.n_workers

@@ -18,6 +18,7 @@ from decentral.cluster import LogNormal
 from decentral.cost import price
 from decentral.problem import pipelined
 from decentral.simulation.environment import environment_of
+from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows
 
@@ -247,3 +248,19 @@ def test_a_trace_of_replicas_fits_only_an_algorithm_with_the_same_updates(algori
     trace = arguments["protocol"].timeline(environment_of(**arguments), dc.StopAtGradients(40), 0)
     with raises_invalid("trace", "accumulate"):
         dc.replay(trace, arguments["problem"], algorithm)
+
+
+@pytest.mark.slow
+def test_each_seed_of_a_pipeline_may_stop_in_the_middle_of_an_update():
+    arguments = Case(dc.GPipe, accumulate=4, replicas=2).arguments()
+    protocol, environment = arguments["protocol"], environment_of(**arguments)
+    whole = protocol.timeline(environment, dc.StopAtGradients(16), 0)
+    is_step = np.array([op.instruction.endswith("step") for op in whole.ops])[whole.op]
+    before_a_step = whole.cut(is_step.argmax())
+    trace = merge([before_a_step] * 5)
+    dc.replay(trace, arguments["problem"], arguments["algorithm"], record={"count": 1})
+    # The passes that lack a step are too many for one seed, but not for five.
+    with raises_invalid("trace", "accumulate"):
+        dc.replay(
+            merge([whole, *[whole.cut(1)] * 4]), arguments["problem"], dc.GPipe(0.1, accumulate=2)
+        )
