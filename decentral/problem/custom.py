@@ -31,6 +31,26 @@ def missing_member(problem: Any, member: str) -> Conflict:
     )
 
 
+def noise_needs_count(problem: Any) -> Conflict:
+    """Return the error for a problem whose noise does not follow from a shard and a key alone."""
+    return Conflict(
+        "problem",
+        f"This {type(problem).__name__} adds its noise in gradient(params, shards, worker, key, "
+        "count). Call that method, or full_gradient(params, shard) for the exact gradient.",
+    )
+
+
+def check_gradient_is_used(problem: Any) -> None:
+    """Reject a subclass of a built-in problem whose ``stochastic_gradient`` no run would call."""
+    if problem._overrides("stochastic_gradient") and not problem._overrides("gradient"):
+        message = (
+            f"{type(problem).__name__} defines stochastic_gradient, but the runs of a "
+            f"{problem._built_in_class.__name__} never call it. Derive your class from Problem "
+            "instead, and let it call the methods of the built-in problem."
+        )
+        raise Conflict("problem", message)
+
+
 def check_subclass(problem: Any) -> None:
     """Check that a problem's members exist, fit together and can be compiled."""
     n_workers = check_integer("problem.n_workers", problem.n_workers, 1)

@@ -42,7 +42,7 @@ EXCLUDED = {name: reason for reason, names in _REASONS.items() for name in names
 
 def values_of(problem: Problem) -> dict[str, Any]:
     """Return the attributes and properties that count, by name."""
-    built_in = _built_in_class(problem)
+    built_in = problem._built_in_class
     names = _own_members(problem)
     # The user may assign this attribute, which is otherwise computed and cached.
     if vars(problem).get("optimal_value") is not None and problem.optimum is None:
@@ -67,14 +67,14 @@ def values_of(problem: Problem) -> dict[str, Any]:
 
 def overridden_methods(problem: Problem) -> list[str]:
     """Return the names of the methods that count, and that the user has replaced."""
-    built_in = _built_in_class(problem)
+    built_in = problem._built_in_class
     names = _own_members(problem) - EXCLUDED.keys()
     return sorted(name for name in names if _is_method(built_in, name))
 
 
 def _own_members(problem: Problem) -> set[str]:
     """Return the names of a problem's attributes, and of the members that its class overrides."""
-    built_in = _built_in_class(problem)
+    built_in = problem._built_in_class
     declared = {name for name in dir(built_in) if not name.startswith("__")}
     attributes = {
         name
@@ -97,10 +97,6 @@ def _assigned_names(built_in: type) -> set[str]:
     ]
     names = {name for function in functions for name in inspect.unwrap(function).__code__.co_names}
     return names | set(getattr(built_in, "__dataclass_fields__", ()))
-
-
-def _built_in_class(problem: Problem) -> type:
-    return next(filter(_is_built_in, type(problem).__mro__))
 
 
 def _is_built_in(cls: type) -> bool:

@@ -25,6 +25,7 @@ from decentral.errors import (
 )
 from decentral.problem.base import Initial, Problem, starting_point, take
 from decentral.problem.checks import check_dtype, check_memory, random_generator
+from decentral.problem.custom import noise_needs_count
 
 Structure = Literal["dense", "diagonal", "scalar"]
 
@@ -158,6 +159,11 @@ class Quadratic(Problem):
         matrix = shard["matrix"]
         step = jnp.linalg.solve(matrix, dual) if matrix.ndim == 2 else dual / matrix
         return shard["center"] + step
+
+    def stochastic_gradient(self, params: jax.Array, shard: PyTree, key: jax.Array, /) -> jax.Array:
+        if "noise_table" in shard:
+            raise noise_needs_count(self)
+        return super().stochastic_gradient(params, shard, key)
 
     def gradient(
         self, params: jax.Array, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array

@@ -139,3 +139,61 @@ def test_a_missing_member_is_named(missing):
 def test_a_faulty_member_gets_advice(name, value, advice):
     with pytest.raises(decentral.InvalidInput, match=advice):
         run(type("Mine", (decentral.Problem,), MEMBERS | {name: value})())
+
+
+SAMPLES = np.tile(np.arange(20.0), (2, 1)) + np.array([[0.0], [100.0]])
+
+
+def half_square(x, samples):
+    return jnp.mean((x - samples) ** 2) / 2
+
+
+NOISY = {
+    "quadratic": lambda: decentral.problem.Quadratic.of(
+        np.ones(2), SAMPLES.mean(1, keepdims=True), noise=np.array([0.0, SAMPLES[1].std()])
+    ),
+    "finite sum": lambda: decentral.Problem.from_sample_loss(
+        half_square, np.zeros(1), SAMPLES, batch_size=1
+    ),
+    "model": lambda: decentral.Problem.from_loss(
+        half_square, np.zeros(1), SAMPLES.ravel(), n=2, partition="contiguous", batch_size=1
+    ),
+}
+"""Problems whose worker 1 has gradients with the mean and the variance of ``-SAMPLES[1]``."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", NOISY)
+def test_the_stochastic_gradient_of_a_built_in_problem_has_its_noise(kind):
+    """Both tolerances are above five standard deviations."""
+    problem = NOISY[kind]()
+    shard = jax.tree.map(lambda leaf: leaf[1], problem.device_shards)
+    keys = jax.random.split(jax.random.key(0), 4000)
+    gradients = jax.vmap(lambda key: problem.stochastic_gradient(jnp.zeros(1), shard, key))(keys)
+    assert gradients.mean() == pytest.approx(-SAMPLES[1].mean(), abs=0.5)
+    assert gradients.var() == pytest.approx(SAMPLES[1].var(), rel=0.12)
+
+
+def test_noise_that_depends_on_the_count_is_not_left_out():
+    def gradient(self, params, shards, worker, key, count):
+        return decentral.Problem.gradient(self, params, shards, worker, key, count) + 1 / count
+
+    own = type("Mine", (decentral.Problem,), MEMBERS | {"gradient": gradient})()
+    key = jax.random.key(0)
+    np.testing.assert_allclose(own.gradient(jnp.ones(2), own.shards, 0, key, 4), 2.25)
+    table = decentral.problem.Quadratic.of(
+        np.ones(2), np.ones((2, 2)), noise_table=np.ones((2, 3, 2))
+    )
+    for problem in (own, table):
+        shard = jax.tree.map(lambda leaf: leaf[0], problem.shards)
+        with pytest.raises(decentral.InvalidInput, match="adds its noise in gradient"):
+            problem.stochastic_gradient(jnp.ones(2), shard, key)
+
+
+def test_a_stochastic_gradient_that_no_run_would_call_is_rejected():
+    class Clipped(decentral.problem.Quadratic):
+        def stochastic_gradient(self, params, shard, key):
+            return super().stochastic_gradient(params, shard, key).clip(-1, 1)
+
+    with pytest.raises(decentral.InvalidInput, match="never call it"):
+        run(Clipped.of(np.ones(4), np.ones((4, 2))))
