@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar, NamedTuple
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import pytree, static
+from decentral.algorithm.base import Algorithm, pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.problem.stage_pass import StagePass
 from decentral.protocol.base import Environment, Requirements
@@ -169,3 +169,8 @@ class PipeDream(Backpropagation):
     @property
     def stash_policy(self) -> StashPolicy:
         return StashPolicy("kept", "both")
+
+
+def stash_policy_of(algorithm: Algorithm) -> StashPolicy | None:
+    """Return what an algorithm's stages keep for the backward pass, if the algorithm says so."""
+    return getattr(algorithm, "stash_policy", None)

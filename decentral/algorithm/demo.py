@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, ClassVar
 
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.base import pytree, static
@@ -61,6 +61,7 @@ class DeMo(SparseLoCo):
         authors' code, https://github.com/bloc97/DeMo (commit 0e48145).
     """
 
+    _needs_plain_sgd: ClassVar[bool] = True
     optimizer: Optimizer = converted(
         converter=as_optimizer,
         is_static=False,

@@ -266,7 +266,7 @@ def rows_on(graph: nx.Graph, method: str, **settings) -> list[cost.Price]:
     return list(cost.compare_methods(spec).prices.values())
 
 
-@pytest.mark.law(PRICED, count=2, kept=[("sgd", 1), ("diloco", 2), ("a2cid2", 3)])
+@pytest.mark.law(PRICED, count=2, kept=[("sgd", 1), ("diloco", 2), ("a2cid2", 3), ("dadao", 136)])
 def test_the_shares_of_the_time_explain_the_mfu_and_the_gain_from_free_links(draw):
     graph = unequal_sites(draw.seed)
     rows = rows_on(graph, draw.method)
