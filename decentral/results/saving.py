@@ -62,6 +62,9 @@ def save_results(
         warnings=[text for result in results for text in result.warnings],
         titles={name: title for title, name in file_names.items()},
     )
+    origins = {result.name: result.place.step_size_origin for result in results if result.place}
+    if origins:
+        manifest["steps"] = origins
     tuning = _tuning_of(results)
     with _replacing_run(Path(out), overwrite) as path, RunWriter.create(path, manifest) as writer:
         if tuning and ranks.is_first():

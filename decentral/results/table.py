@@ -536,9 +536,7 @@ def _run_cells(result: Result) -> Iterator[tuple[str, Cell]]:
     others |= {
         "seeds": len(result.seeds),
         "paired": "-",  # This is filled in once all rows are known.
-        "steps": None
-        if place is None
-        else place.run.manifest.get("steps", {}).get(place.algorithm),
+        "steps": None if place is None else place.step_size_origin,
         "compute_hours": sum(result.wall_s.values()) / 3600 if result.wall_s else None,
         "tuning_hours": _tuning_hours(result),
     }
