@@ -260,12 +260,17 @@ OVERTAKEN = {
 """Protocols for push-sum, for states per neighbor, for a user's exchanges and for servers."""
 
 
-@pytest.mark.law(OVERTAKEN, count=len(OVERTAKEN))
+@pytest.mark.law(OVERTAKEN, count=len(OVERTAKEN), kept=[("sgd", 136), ("gradient_tracking", 137)])
 def test_random_latencies_do_not_prevent_convergence(draw):
     run = replace(draw_run(draw), protocol=draw.choice("protocol", OVERTAKEN[draw.method]))
     links = run.cluster["links"] if draw.chance("limited", 0.3) else {"latency_s": 2.0}
     run = run.with_cluster(links=links | {"jitter": "exponential"})
     centers = np.tile([1.0, -2.0], (4, 1))
     problem = decentral.problem.Quadratic.of(np.array([0.5, 1.0, 0.7, 1.2]), centers)
-    _, result = run.accepted(problem=problem, stop=2000.0, executor="batched")
+    if draw.method == "gradient_tracking":
+        # A tracker that is replaced after a crash causes a bias, of which the run warns.
+        faults = {key: value for key, value in run.cluster["faults"].items() if key != "on_return"}
+        run = run.with_cluster(faults=faults)
+    # The error needs about 110 updates, and with crashes a spanning tree makes one in 23 s.
+    _, result = run.accepted(problem=problem, stop=4000.0, executor="batched")
     assert result.metrics["distance_to_optimum"][0, -1] < 1e-8

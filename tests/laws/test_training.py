@@ -165,11 +165,15 @@ def test_a_stop_in_gradients_equals_the_stop_at_its_time(draw):
     assert_same_models(result, run.simulate(stop=result.metrics["time_s"][0, -1]))
 
 
-@pytest.mark.law(ON_CLUSTERS - PIPELINES, count=2)
+@pytest.mark.law(ON_CLUSTERS - PIPELINES, count=2, kept=[("dgd", 0)])
 def test_other_seeds_and_a_fault_after_the_stop_change_nothing(draw):
-    run, result = draw_run(draw).without("faults").accepted()
+    # Each seed has its own start, so a state that comes from another seed shows.
+    problem = decentral.problem.Quadratic.of(
+        quadratics().shards["matrix"], quadratics().shards["center"], initial="common"
+    )
+    run, result = draw_run(draw).without("faults").accepted(problem=problem)
     faults = draw.choice("late fault", [{"down": [[0, 1e6, 2e6]]}, {"partitions": [[1e6, 2e6, 1]]}])
-    _, other = run.with_cluster(faults=faults).accepted(seeds=[101, 0])
+    _, other = run.with_cluster(faults=faults).accepted(problem=problem, seeds=[101, 0])
     for name in ("gradients", "bytes", "distance_to_optimum"):
         assert_close(result.metrics[name][0], other.metrics[name][1], 1e-5, name)
 

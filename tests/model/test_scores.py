@@ -1,5 +1,7 @@
 """A score that is no mean over samples is exact or gets a warning, in every framework."""
 
+import warnings
+
 import jax
 import numpy as np
 import pytest
@@ -167,3 +169,30 @@ def test_a_leaf_file_is_a_held_out_set():
     for build in (decentral.Problem.from_loss, decentral.Problem.from_sample_loss):
         result = short_run(build(loss, np.zeros(1), leaf, validation=leaf))
         assert result.metrics["validation_loss"][0, 0] == pytest.approx(2.5)
+
+
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_a_derived_score_of_the_workers_leaves_out_those_that_are_down(executor):
+    problem = decentral.Problem.from_loss(
+        lambda weights, batch: scores(batch[0] @ weights, batch[1])["loss"],
+        np.zeros((3, 1)),
+        DATA,
+        n=3,
+        batch_size=8,
+        validation=HELD_OUT,
+        derived=lambda means: {"twice": 2 * means["loss"]},
+    )
+    cluster = decentral.Cluster(faults={"down": [[2, 0.5, 1000.0]]})
+    with warnings.catch_warnings(action="ignore", category=decentral.RunWarning):
+        result = decentral.simulate(
+            problem,
+            "complete",
+            decentral.Gossip(0.05),
+            cluster=cluster,
+            stop=40.0,
+            executor=executor,
+        )
+    losses = [scores(HELD_OUT[0] @ result.model(k), HELD_OUT[1])["loss"] for k in range(3)]
+    assert losses[2] > 1.1 * max(losses[:2])
+    twice = result.metrics["validation_twice_workers"][0, -1]
+    assert twice == pytest.approx(2 * np.mean(losses[:2]), rel=1e-5)
