@@ -268,9 +268,8 @@ def _fit_to_collectives(
     n_participants = np.bincount(intervals.communication.event, minlength=len(trace))[is_collective]
     is_gather = where(trace, lambda op: op == GATHER)[is_collective]
     # An all-gather goes around a ring once. On links that have only a latency, the default
-    # all-reduce goes up and down a binomial tree.
-    tree_levels = np.ceil(np.log2(np.maximum(n_participants, 1)))
-    hops = np.where(is_gather, n_participants - 1, 2 * tree_levels)
+    # all-reduce goes to one worker and back.
+    hops = np.where(is_gather, n_participants - 1, 2 * (n_participants > 1))
     if any(op.sends for op in trace.ops):  # Single messages beside collectives indicate a server.
         # A server's step lasts as long as the transfer of its last gradient.
         hops = np.ones_like(hops)
@@ -287,7 +286,8 @@ def _fit_to_collectives(
     description = (
         f"Measured {len(durations_s):,} collectives with a mean duration of "
         f"{durations_s.mean():.3g} s. With the default schedule, this is "
-        f"{latency_s:.3g} s per hop."
+        f"{latency_s:.3g} s per hop.\nThis latency reproduces the measured collectives, and is not "
+        "that of a link. It holds neither for other protocols nor for other numbers of workers."
     )
     return _FittedLinks(f"[links]\nlatency_s = {latency_s:.6g}\n\n", f"{description}\n{_CAVEAT}")
 

@@ -81,7 +81,8 @@ def traffic_table(
     if has_collectives(used):
         schedule = collective_of(protocol, environment, used).schedule()
         table = LinkTable.between(links, schedule.source, schedule.target, 1.0, environment.seed)
-        return table, schedule.sent_bytes
+        attempts = environment.cluster_or_default.mean_attempts(schedule.source, schedule.target)
+        return table, attempts * schedule.sent_bytes
     table, rows, bytes_per_s, _ = _traffic_of_messages(trace, protocol, environment)
     return table, np.bincount(rows, bytes_per_s, len(table))
 

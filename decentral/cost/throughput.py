@@ -22,7 +22,7 @@ import scipy
 
 from decentral.analysis.events import where
 from decentral.analysis.link_load import bytes_of_events, expected_traffic_table, traffic_routes
-from decentral.analysis.network_notes import bottleneck_notes
+from decentral.analysis.network_notes import as_sentence, bottleneck_notes, slow_collective_notes
 from decentral.cluster import Faults
 from decentral.cluster.compute import ComputeModel
 from decentral.cluster.limits import LONGEST_NS
@@ -201,6 +201,9 @@ def measure(
         table, traffic = expected_traffic_table(trace, protocol, environment)
         bytes_per_s = n * sent_bytes * traffic / (traffic.sum() or 1)
         network_notes = tuple(bottleneck_notes(table, bytes_per_s, environment))
+    schedule = chosen_schedule(protocol, environment, trace.ops)
+    if schedule is not None:
+        notes += map(as_sentence, slow_collective_notes(protocol, environment, trace.ops))
     return Rates(
         gradients=steps_per_event * float(weights @ trace.gradients_of_events),
         worker_shares=_worker_shares(trace, weights),
@@ -213,7 +216,7 @@ def measure(
         updates=n * float(weights @ is_update),
         between_sites=_share_between_sites(routes, environment),
         routes=routes,
-        schedule=chosen_schedule(protocol, environment, trace.ops),
+        schedule=schedule,
         network_notes=network_notes,
         round_s=simulation.horizon_s / max(simulation.rounds, 1),
         horizon_s=simulation.horizon_s,

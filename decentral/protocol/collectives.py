@@ -8,6 +8,7 @@ example along a ring or a tree. Runs, ``decentral cost`` and ``decentral plan`` 
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple, get_args
@@ -16,9 +17,11 @@ import numpy as np
 
 from decentral._internal import ties
 from decentral._internal.cache import cached_per_call
-from decentral.cluster import LinkModel, TableLinks
+from decentral.cluster import Cluster, LinkModel, NodeLinks, TableLinks
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.limits import LONGEST_NS
+from decentral.cluster.lines import sums_to_root
+from decentral.cluster.links import LINKS
 from decentral.cluster.traffic.sharing import NO_RESOURCE
 from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.errors import Needs, check_number
@@ -29,6 +32,13 @@ CollectiveKind = Literal["auto", "ring", "ring_by_rank", "tree"]
 COLLECTIVES = get_args(CollectiveKind)
 _SWITCH_TIERS = 3
 """The tiers of switches (edge, aggregation and core) behind which machines can act as one site."""
+_MOST_ROUTED_SITES = 512
+"""The largest routed network for which the search tries several trees that do not follow it.
+
+Each edge of such a tree needs a search for its route, which takes seconds for thousands of sites.
+"""
+_TIMED_RELIABLE_TREES = 4
+"""The number of trees without lossy lines that are timed exactly, which every crash repeats."""
 _CACHED_RANKS = 2**18
 """The size limit of the cache of all-reduce durations, in entries times workers."""
 JITTER_NEEDS: Needs = dict.fromkeys(
@@ -80,12 +90,9 @@ def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.nda
     return np.rint(np.minimum(bound_ns, LONGEST_NS)).astype(np.int64)
 
 
-def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None = None) -> float:
-    """Return when the last of several equal messages on distinct ``links`` arrives.
-
-    ``latency_ns`` replaces the table's latency of each message.
-    """
-    latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
+def step_ns(table: LinkTable, links: np.ndarray) -> float:
+    """Return when the last of several equal messages on distinct ``links`` arrives."""
+    latency_ns = table.latency_ns[links]
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
     # busy_ns is the time that a resource needs for all its messages. Both arrays have one
@@ -115,7 +122,7 @@ class CollectiveSchedule(NamedTuple):
         duration_ns: The time until every member has the result.
         source: The sender on each link, shape ``(links,)``.
         target: The receiver on each link, shape ``(links,)``.
-        sent_bytes: The total bytes on each link, shape ``(links,)``.
+        sent_bytes: The total bytes on each link without retransmissions, shape ``(links,)``.
     """
 
     name: str
@@ -125,9 +132,10 @@ class CollectiveSchedule(NamedTuple):
     sent_bytes: np.ndarray
 
 
-def _ordered_by_site(links: LinkModel, members: np.ndarray) -> np.ndarray:
-    """Order workers so that a ring follows the network and visits each site once."""
-    return members[np.argsort(links.ring_position(members), kind="stable")]
+def _sites_of(links: LinkModel, members: np.ndarray) -> np.ndarray:
+    """Return the members' sites. If they are all at one, each member counts as a site."""
+    sites = links.site_of(members)
+    return sites if np.ptp(sites) else members
 
 
 def spans_sites(links: LinkModel, members: np.ndarray) -> bool:
@@ -153,8 +161,8 @@ def fastest_schedule(
       follows the network, and visits each site (such as a machine) only once.
     * ``ring_by_rank`` is the same ring in the order of the ranks, as in gloo. It may enter a
       site several times.
-    * ``tree`` reduces toward a root and broadcasts back. Between sites, the bytes stream along a
-      tree that follows the network. In one data center, it is a binomial tree of whole messages.
+    * ``tree`` streams the bytes to a root and back. The tree follows the network and avoids lossy
+      lines, or it is a binary tree, or two binary trees carry half of the bytes each.
     * ``auto`` is the fastest of the ring, the tree, and a ring of sites that first reduce their
       own data.
     * ``gather`` is an all-gather of messages that cannot be summed in transit. Every member passes
@@ -164,12 +172,15 @@ def fastest_schedule(
 
     References:
         Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH
-        (2005). The step counts are checked against the ring and binomial-tree algorithms of MPICH,
+        (2005). The step counts are checked against the ring algorithm of MPICH,
         https://github.com/pmodels/mpich (``src/mpi/coll``).
+
+        Sanders, Speck, Träff: Two-tree algorithms for full bandwidth broadcast, reduction and scan
+        (2009). NCCL calls them double binary trees.
     """
     # The layout, the events and the notes of one estimate all ask for the same schedule. A link
     # model of the user's need not be hashable.
-    search = cached_per_call(_search) if type(links) is TableLinks else _search
+    search = cached_per_call(_search) if type(links) in LINKS.values() else _search
     return search(links, tuple(members.tolist()), message_bytes, seed, kind, general_loss)
 
 
@@ -193,7 +204,7 @@ def _search(
         loss = losses.with_general(general_loss).max()
         return schedule.duration_ns / (1 - loss), loss
 
-    candidates = _candidates(links, members, message_bytes, seed, kind)
+    candidates = _candidates(links, members, message_bytes, seed, kind, general_loss)
     # Of equally fast schedules, the first is taken. That is the ring, which most libraries use.
     fastest = ties.smallest(candidates, key=duration_and_loss)
     is_within_node = np.ptp(links.nic_of(members, members)) == 0
@@ -205,28 +216,35 @@ def _search(
 
 
 def _candidates(
-    links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str
+    links: LinkModel,
+    members: np.ndarray,
+    message_bytes: float,
+    seed: int,
+    kind: str,
+    general_loss: float,
 ) -> Iterator[CollectiveSchedule]:
     """Yield the schedules among which a kind of collective may choose."""
     k = len(members)
-    members = _ordered_by_site(links, members)
-    if kind == "gather":
-        yield _rings("all-gather", links, [members], message_bytes, k - 1, seed)
     if kind == "ring_by_rank":
         yield _rings("ring by rank", links, [np.sort(members)], message_bytes / k, 2 * k - 2, seed)
-    if kind in ("auto", "ring"):
-        yield _rings("ring", links, [members], message_bytes / k, 2 * k - 2, seed)
-    if kind == "auto" and 1 < len(np.unique(links.site_of(members))) < k:
-        yield _ring_of_sites(links, members, message_bytes, seed)
+        return
+    orders = list({order.tobytes(): order for order in links.ring_orders(members)}.values())
+    for ring in orders:
+        if kind == "gather":
+            yield _rings("all-gather", links, [ring], message_bytes, k - 1, seed)
+        if kind in ("auto", "ring"):
+            yield _rings("ring", links, [ring], message_bytes / k, 2 * k - 2, seed)
+        if kind == "auto" and 1 < len(np.unique(links.site_of(ring))) < k:
+            yield _ring_of_sites(links, ring, message_bytes, seed)
     if kind not in ("auto", "tree"):
         return
-    if isinstance(links, TableLinks) and spans_sites(links, members):
-        trees = *_trees(links, members), *_trees_with_narrow_leaves(links, members)
-        distinct_trees = {parents.tobytes(): parents for parents in trees}
-        for parents in distinct_trees.values():
-            yield _streaming_tree(links, members, parents, message_bytes, seed)
-    else:
-        yield _binomial_tree(links, members, message_bytes, seed)
+    tried = set()
+    for order in orders:
+        for trees in _sets_of_trees(links, order, message_bytes, general_loss):
+            parents_by_rank = order[trees][:, np.argsort(order)].tobytes()
+            if parents_by_rank not in tried:
+                tried.add(parents_by_rank)
+                yield _streaming_trees(links, order, trees, message_bytes, seed)
 
 
 def _rings(
@@ -299,16 +317,89 @@ def _ring_of_sites(
     )
 
 
+def _sets_of_trees(
+    links: LinkModel, members: np.ndarray, message_bytes: float, general_loss: float
+) -> Iterator[np.ndarray]:
+    """Yield the trees that may share a message, shape ``(trees, members)``.
+
+    A tree lists the position of each member's parent, and the root is its own parent.
+    """
+    sites = _sites_of(links, members)
+    site_numbers = np.append(0, np.cumsum(np.diff(sites) != 0))
+    if isinstance(links, TableLinks) and spans_sites(links, members):
+        trees = [*_trees(links, members), *_trees_with_narrow_leaves(links, members)]
+        trees += _reliable_trees(links, members, message_bytes, general_loss)
+        yield from np.array(trees)[:, None]
+        is_routed = links.routing is not None and not links.routing.are_complete
+        if not _has_hub(links, members) or (is_routed and links.n_sites > _MOST_ROUTED_SITES):
+            return
+    # These trees do not follow the network. The last two relieve the hub of a star.
+    n_sites = site_numbers[-1] + 1
+    star = _tree_of_members(np.full(n_sites, -1), site_numbers)
+    double = [_tree_of_members(tree, site_numbers) for tree in _double_binary_tree(n_sites)]
+    bytes_per_s = np.minimum(*links.nic_rates(members))
+    for trees in map(np.array, ([star], [_binary_tree(len(members))], double)):
+        yield trees
+        if np.any(bytes_per_s != bytes_per_s[0]):
+            yield _with_fast_hubs(trees, bytes_per_s)
+
+
+def _reliable_trees(
+    links: TableLinks, members: np.ndarray, message_bytes: float, general_loss: float
+) -> list[np.ndarray]:
+    """Return the most promising of the trees that avoid lossy lines."""
+    trees = links.reliable_trees(general_loss)
+    if not trees:
+        return []
+    nic_bytes_per_s = np.min(links.nic_rates(members))
+    estimates_s = [
+        tree.attempts * (tree.round_trip_s + message_bytes / min(tree.bytes_per_s, nic_bytes_per_s))
+        for tree in trees
+    ]
+    best = ties.argsort(estimates_s)[:_TIMED_RELIABLE_TREES]
+    return [_tree_of_members(trees[index].parents, links.site_of(members)) for index in best]
+
+
+def _has_hub(links: TableLinks, members: np.ndarray) -> bool:
+    """Return whether the network's widest tree has a hub, or there is no such tree at all."""
+    if not links.trees:
+        return True
+    parents = _tree_of_members(links.trees[-1], links.site_of(members))
+    return np.bincount(parents).max() > np.log2(len(members))
+
+
+def _binary_tree(size: int) -> np.ndarray:
+    """Return NCCL's binary tree, whose root is at 0 and whose leaves are at the odd positions."""
+    positions = np.arange(size)
+    lowest_bit = positions & -positions
+    parents = (positions ^ lowest_bit) | (lowest_bit << 1)
+    return np.where(parents < size, parents, positions ^ lowest_bit)
+
+
+def _double_binary_tree(size: int) -> np.ndarray:
+    """Return two trees whose roots have the parent -1. The leaves of one forward in the other."""
+    first = _binary_tree(size)
+    second = (np.roll(first, 1) + 1) % size if size % 2 else size - 1 - first[::-1]
+    return np.where([first, second] == np.arange(size), -1, [first, second])
+
+
+def _with_fast_hubs(trees: np.ndarray, bytes_per_s: np.ndarray) -> np.ndarray:
+    """Exchange the members, so that those with the fastest NICs send the most messages."""
+    positions = np.arange(len(bytes_per_s))
+    is_child = trees != positions
+    messages = is_child.sum(axis=0) + np.bincount(trees[is_child], minlength=len(positions))
+    member_at = np.empty_like(positions)
+    member_at[np.argsort(-messages, kind="stable")] = ties.argsort(-bytes_per_s)
+    return member_at[trees][:, np.argsort(member_at)]
+
+
 def _trees(links: TableLinks, members: np.ndarray) -> list[np.ndarray]:
-    """Return trees as the position of each member's parent. The root is its own parent."""
+    """Return the trees of the members that follow a network, without regard to its losses."""
     sites = links.site_of(members)
     trees = [_tree_of_members(parent_sites, sites) for parent_sites in links.trees]
-    # NCCL's binary tree relieves a hub. Its routes are too costly to compute for every network.
-    if not trees or np.bincount(trees[-1]).max() > np.log2(len(members)):
-        positions = np.arange(len(members))
-        lowest_bit = positions & -positions
-        parents = (positions ^ lowest_bit) | (lowest_bit << 1)
-        trees.append(np.where(parents < len(members), parents, positions ^ lowest_bit))
+    # A binary tree relieves a hub. Its routes are too costly to compute for every network.
+    if _has_hub(links, members):
+        trees.append(_binary_tree(len(members)))
     for parent_sites in links.trees:
         for moved_sites in itertools.islice(_moves_to_routers(parent_sites, sites), _SWITCH_TIERS):
             order = np.argsort(moved_sites, kind="stable")
@@ -382,43 +473,36 @@ def _tree_of_members(parent_sites: np.ndarray, sites: np.ndarray) -> np.ndarray:
     return parents
 
 
-def _streaming_tree(
-    links: LinkModel, members: np.ndarray, parents: np.ndarray, message_bytes: float, seed: int
+def _streaming_trees(
+    links: LinkModel, members: np.ndarray, trees: np.ndarray, message_bytes: float, seed: int
 ) -> CollectiveSchedule:
-    """Return the schedule of a tree whose members forward each byte as soon as they have it."""
-    children = np.flatnonzero(parents != np.arange(len(members)))
-    ends = members[np.stack([children, parents[children]])]
-    table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), message_bytes, seed)
-    # The rows are the latencies to the root and from it. Each pass doubles the summed hops.
-    depth_ns = np.zeros((2, len(members)))
-    depth_ns[:, children] = table.empty_latency_ns.reshape(2, -1)
-    ancestors = parents
-    for _ in range(len(members).bit_length()):
-        depth_ns += depth_ns[:, ancestors]
-        ancestors = ancestors[ancestors]
-    host_ns = 1e9 * links.host_s_per_byte * message_bytes * np.bincount(table.source).max()
+    """Return the schedule of trees whose members forward each byte as soon as they have it.
+
+    Each of the trees carries an equal part of the message.
+    """
+    k = len(members)
+    part_bytes = message_bytes / len(trees)
+    tree, child = np.nonzero(trees != np.arange(k))
+    ends = np.stack([child, trees[tree, child]])
+    # Two trees that join the same members share their link.
+    pairs, rows = np.unique((ends * k + ends[::-1]).ravel(), return_inverse=True)
+    source, target = np.divmod(pairs, k)
+    table = LinkTable.between(links, members[source], members[target], part_bytes, seed)
+    # The last axis has the latencies to the parent and from it.
+    hops_ns = np.zeros((*trees.shape, 2))
+    hops_ns[tree, child] = table.empty_latency_ns[rows].reshape(2, -1).T
+    latency_ns = max(
+        sums_to_root(of_tree_ns, parents).max(axis=0).sum()
+        for of_tree_ns, parents in zip(hops_ns, trees, strict=True)
+    )
+    host_ns = 1e9 * links.host_s_per_byte * part_bytes * np.bincount(source[rows]).max()
     # Within a site, a link has the rate of a node's hardware, which all links of a worker share.
-    is_local = links.site_of(table.source) == links.site_of(table.target)
-    local_ns = np.bincount(table.source, table.transmission_ns * is_local).max()
-    busiest_ns = max(local_ns, _busy_ns(table, np.arange(len(table))).max())
-    duration_ns = depth_ns.max(axis=1).sum() + busiest_ns + host_ns
-    return CollectiveSchedule("tree", duration_ns, table.source, table.target, table.message_bytes)
-
-
-def _binomial_tree(
-    links: LinkModel, members: np.ndarray, message_bytes: float, seed: int
-) -> CollectiveSchedule:
-    """Return the schedule of 2 ceil(log2 k) steps, each with the largest latency in the tree."""
-    child = np.arange(1, len(members))
-    parent = child & (child - 1)  # Clear the lowest bit that is set.
-    source = np.concatenate([child, parent])
-    target = np.concatenate([parent, child])
-    table = LinkTable.between(links, members[source], members[target], message_bytes, seed)
-    latency_ns = np.full(len(table), table.latency_ns.max())
-    # The difference of the two positions identifies the level, and its sign the direction.
-    steps = (np.flatnonzero(source - target == distance) for distance in np.unique(source - target))
-    duration_ns = sum(step_ns(table, rows, latency_ns[rows]) for rows in steps)
-    return CollectiveSchedule("tree", duration_ns, table.source, table.target, table.message_bytes)
+    sites = links.site_of(members) if isinstance(links, NodeLinks) else _sites_of(links, members)
+    local_transmission_ns = table.transmission_ns * (sites[source] == sites[target])
+    local_ns = np.bincount(source[rows], local_transmission_ns[rows]).max()
+    duration_ns = latency_ns + max(local_ns, _busy_ns(table, rows).max()) + host_ns
+    sent_bytes = part_bytes * np.bincount(rows)
+    return CollectiveSchedule("tree", duration_ns, table.source, table.target, sent_bytes)
 
 
 def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communicator:
@@ -426,7 +510,7 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
 
     Within a node, NCCL's own latency replaces that of the links.
     """
-    members = _ordered_by_site(links, members)
+    members = links.ring_orders(members)[0]
     table = LinkTable.between(links, members, np.roll(members, -1), 1.0, seed)
     s_per_byte = _busy_ns(table, np.arange(len(table))).max(axis=1) / 1e9 + links.host_s_per_byte
     nics = links.nic_of(members, members)
@@ -445,9 +529,22 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
     )
 
 
+def is_data_center(cluster: Cluster) -> bool:
+    """Return whether a cluster consists of identical nodes, however they form workers.
+
+    On named devices, NCCL then times the collectives between workers like those within a worker.
+    """
+    is_of_nodes = any(not worker.is_at_one_site for worker in cluster.hardware[:1])
+    return is_of_nodes or isinstance(cluster.links, NodeLinks)
+
+
 def follows_nccl(links: LinkModel, members: np.ndarray, kind: str) -> bool:
-    """Return whether NCCL's closed forms time a collective if the cluster names its devices."""
-    return kind in ("auto", "gather") and not spans_sites(links, members)
+    """Return whether NCCL's closed forms apply to a collective if the cluster names its devices.
+
+    They assume that all links between machines are alike.
+    """
+    is_uniform = isinstance(links, TableLinks) and links.are_uniform
+    return kind in ("auto", "gather") and (is_uniform or not spans_sites(links, members))
 
 
 class CollectiveQueue:
@@ -482,9 +579,10 @@ class Collective:
     the mean number of attempts per message, 1 / (1 - p), where p is the mean loss of the worst
     link that it uses. Jitter is ignored, and the mean delays are used.
 
-    The duration is that of :func:`fastest_schedule`. The exception are real devices in one data
-    center, where the kinds ``"auto"`` and ``"gather"`` follow NCCL (see
-    :mod:`decentral.workload.step.network`).
+    The duration is that of :func:`fastest_schedule`. On real devices, the kinds ``"auto"`` and
+    ``"gather"`` follow NCCL in a data center (see :mod:`decentral.workload.step.network`). On
+    other equal links they do so if that is faster, which it can be because NCCL reduces within
+    and between the workers in one pass.
     """
 
     def __init__(
@@ -533,14 +631,14 @@ class Collective:
         """Return the schedule of an all-reduce among all workers."""
         workers = np.arange(self._n)
         kind = self._kind
-        if kind == "auto" and self._replicas and follows_nccl(self._links, workers, kind):
+        if kind == "auto" and self._replicas and self._nccl_ns(workers) < self._search_ns(workers):
             communicator = communicator_of(self._links, workers, self._seed)
             kind = communicator.joined_with(self._replicas).algorithm(self._bytes)
         schedule = self._fastest(workers, kind)
         return schedule._replace(duration_ns=self.ns_among(workers))
 
     def attempts(self, workers: np.ndarray) -> float:
-        """Return how often an all-reduce among ``workers`` sends each byte on average."""
+        """Return how often the worst link of an all-reduce sends each byte on average."""
         if not self._links.own_loss_range:  # Equal losses need no schedule, which is slow to find.
             return 1 / (1 - self._cluster.faults.mean_loss)
         schedule = self._fastest(workers, self._kind)
@@ -551,12 +649,22 @@ class Collective:
         return fastest_schedule(self._links, workers, self._bytes, self._seed, kind, general_loss)
 
     def _lossless_ns(self, members: np.ndarray) -> float:
-        links = self._links
         if len(members) == 1:
             return 0.0
-        if self._replicas is None or not follows_nccl(links, members, self._kind):
-            return self._fastest(members, self._kind).duration_ns
-        workers = communicator_of(links, members, self._seed)
+        return min(self._search_ns(members), self._nccl_ns(members))
+
+    def _search_ns(self, members: np.ndarray) -> float:
+        """Return the duration of the fastest ring or tree, or infinity if only NCCL applies."""
+        has_nccl = self._replicas is not None and follows_nccl(self._links, members, self._kind)
+        if has_nccl and is_data_center(self._cluster):
+            return math.inf
+        return self._fastest(members, self._kind).duration_ns
+
+    def _nccl_ns(self, members: np.ndarray) -> float:
+        """Return the duration by NCCL's closed forms, or infinity if they do not apply."""
+        if self._replicas is None or not follows_nccl(self._links, members, self._kind):
+            return math.inf
+        workers = communicator_of(self._links, members, self._seed)
         if self._kind == "gather":
             return 1e9 * float(workers.ring_s(len(members) * self._bytes, 1))
         return 1e9 * float(workers.between_workers_s(self._bytes, self._replicas))
@@ -576,9 +684,15 @@ def collective_of(protocol: Protocol, environment: Environment, ops: Sequence[Op
 
 def attempts_per_message(protocol: Protocol, environment: Environment, ops: Sequence[Op]) -> float:
     """Return the factor by which the retransmissions of collectives raise a run's traffic."""
+    cluster = environment.cluster_or_default
     if not has_collectives(ops):
         return 1.0
-    return collective_of(protocol, environment, ops).attempts(np.arange(environment.topology.n))
+    if not cluster.links.own_loss_range:
+        return 1 / (1 - cluster.faults.mean_loss)
+    schedule = collective_of(protocol, environment, ops).schedule()
+    attempts = cluster.mean_attempts(schedule.source, schedule.target)
+    has_bytes = schedule.sent_bytes.any()
+    return float(np.average(attempts, weights=schedule.sent_bytes)) if has_bytes else 1.0
 
 
 def chosen_schedule(

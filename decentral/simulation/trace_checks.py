@@ -140,10 +140,11 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
         )
         raise Conflict("trace", message)
     is_coupled = bool(problem.stages.params.tied) or algorithm.clip is not None
-    has_other_updates = algorithm.steps_jointly and not all(
-        _accumulates(trace.of_seed(seed_index), algorithm.accumulate)
-        for seed_index in range(len(trace.seed_runs))
-    )
+    # A stream comes from the run's own protocol, whereas a trace may be one of another algorithm.
+    has_other_updates = False
+    if algorithm.steps_jointly and isinstance(trace, Trace):
+        seeds = map(trace.of_seed, range(len(trace.seed_runs)))
+        has_other_updates = not all(_accumulates(seed, algorithm.accumulate) for seed in seeds)
     if is_coupled != any(op.instruction == "joint_step" for op in trace.ops) or has_other_updates:
         message = (
             "The trace and the algorithm differ in clipping, tied weights or accumulate. Use a "

@@ -368,7 +368,7 @@ def test_links_and_the_optimizer_make_the_collective():
     The optimizer follows.
     """
     links = Links(latency_s=0.01, bandwidth_bytes_per_s=1e4)
-    for kind, expected in (("ring", 6 * (0.01 + 0.1 / 4)), ("tree", 4 * (0.01 + 0.1))):
+    for kind, expected in (("ring", 6 * (0.01 + 0.1 / 4)), ("tree", 2 * 0.01 + 0.1)):
         for protocol in (
             Overlapped(collective=kind, optimizer_s=0.125),
             AllReduce(collective=kind, optimizer_s=0.125),

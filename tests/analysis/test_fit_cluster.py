@@ -218,3 +218,21 @@ def test_each_unsupported_kind_of_trace_is_rejected_with_its_reason(tmp_path, mo
         write_cluster(gossip, tmp_path / "cluster.toml")
     monkeypatch.setattr("decentral.analysis.fit_cluster.MOST_WORKERS", golden.N)
     write_cluster(gossip, tmp_path / "cluster.toml")
+
+
+@pytest.mark.slow
+def test_a_cluster_fitted_to_collectives_repeats_the_run_and_states_its_limits(tmp_path):
+    def trace_on(cluster, protocol):
+        problem = decentral.problem.quadratic(n=7, d=2)
+        method = decentral.SGD(0.1)
+        options = {"cluster": cluster, "stop": 20.0, "record": {"count": 1, "trace": True}}
+        return decentral.simulate(problem, "complete", method, protocol, **options).trace
+
+    measured = trace_on({"links": {"latency_s": 0.01}}, decentral.AllReduce(collective="ring"))
+    path = tmp_path / "fitted.toml"
+    description = write_cluster(measured, path)
+    assert decentral.load_cluster(str(path)).links.latency_s == pytest.approx(0.06)
+    np.testing.assert_allclose(trace_on(str(path), None).time_s, measured.time_s)
+    limits = "neither for other protocols nor for other numbers of workers"
+    assert limits in description
+    assert limits in path.read_text()

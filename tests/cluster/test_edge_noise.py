@@ -128,7 +128,7 @@ def test_a_download_is_repeated_at_the_loss_of_its_own_edge(stores_trace):
 
 
 @pytest.mark.slow
-def test_an_all_reduce_retransmits_at_the_worst_link_that_it_uses():
+def test_an_all_reduce_waits_for_its_worst_link_and_resends_the_bytes_of_each():
     def run(loss, cluster=None):
         graph = path(latency_s=[0.1] * 3, loss=loss)
         graph.add_node("router", workers=0)
@@ -139,7 +139,8 @@ def test_an_all_reduce_retransmits_at_the_worst_link_that_it_uses():
     own = run([0.1, 0.5, 0.0])
     general = run([None] * 3, {"faults": {"loss": 0.5}})
     assert own.trace.hash == general.trace.hash != run([None] * 3).trace.hash
-    np.testing.assert_array_equal(own.metrics["bytes"], general.metrics["bytes"])
+    mean_attempts = np.mean([1 / 0.9, 1 / 0.5, 1.0])
+    np.testing.assert_allclose(own.metrics["bytes"], general.metrics["bytes"] * mean_attempts / 2)
 
 
 def test_rounds_reject_a_feature_of_links_that_they_do_not_list(monkeypatch):
@@ -173,3 +174,11 @@ def test_equal_links_take_little_memory(protocol, requirements):
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak_bytes < 75 * 1000**2
+
+
+@pytest.mark.parametrize("attribute", ["latency_s", "km", "loss", "jitter_sigma"])
+def test_a_sequence_of_graphs_rejects_the_properties_of_links(attribute):
+    graphs = [nx.cycle_graph(4), nx.complete_graph(4)]
+    graphs[0].edges[0, 1][attribute] = 0.5
+    with pytest.raises(decentral.InvalidInput, match=f"attribute '{attribute}'"):
+        decentral.topology.Schedule.from_graphs(graphs)

@@ -144,7 +144,8 @@ def test_a_whole_run_has_the_priced_time_and_traffic(kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 12, 1024])
 def test_rounds_of_diloco_take_the_local_steps_and_one_ring_all_reduce(workers):
-    found = priced({"kind": "diloco", "local_steps": 500}, workers=workers)
+    ring = decentral.Rounds(collective="ring")
+    found = priced({"kind": "diloco", "local_steps": 500}, protocol=ring, workers=workers)
     ring_bytes = 2 * (workers - 1) / workers * MODEL_BYTES
     assert found.step_s == pytest.approx(
         1 + (ring_bytes / 2e8 + 2 * (workers - 1) * 0.05) / 500, rel=2e-3

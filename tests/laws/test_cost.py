@@ -185,6 +185,17 @@ def test_uniform_links_cost_the_same_as_sites_of_one_worker(draw):
     assert_equally_fast(draw.method, cluster, cluster | {"links": sites})
 
 
+@pytest.mark.law({"sgd", "diloco", "acco", "demo"}, kept=ALL_REDUCES)
+def test_on_named_devices_a_collective_takes_as_long_on_uniform_links_as_on_their_table(draw):
+    cluster = draw_machines(draw, kinds=["uniform"])
+    links = cluster["links"]
+    links |= draw.some(0.5, bandwidth_bytes_per_s=[1e8], up_bytes_per_s=[[1e9, 1e7, 3e7]])
+    latencies_s = links["latency_s"] * (1 - np.eye(cluster["workers"]))
+    table = links | {"kind": "table", "latency_s": latencies_s.tolist()}
+    expected_s = price(draw.method, cluster).step_s
+    assert price(draw.method, cluster | {"links": table}).step_s == pytest.approx(expected_s)
+
+
 @pytest.mark.law({"sgd", "diloco", "dpsgd", "optical_dfa"}, count=2)
 def test_totals_cost_the_same_as_the_values_per_worker(draw):
     file = draw.choice("file", ["a40_25gbe", "jean_zay_a100", "nvlink_node"])

@@ -1,4 +1,4 @@
-"""Every protocol honors the loss and the jitter of each edge, or rejects them."""
+"""Every protocol honors the properties of links, however the user has written them."""
 
 from dataclasses import replace
 
@@ -11,7 +11,17 @@ from decentral import Federated, Mailbox, Poisson, Rendezvous, Rounds, Server
 from decentral.analysis.traffic import bytes_per_link
 from decentral.protocol import Requirements, StepCosts
 from decentral.protocol.engine.event_loop import SimulatedContext
-from tests.helpers.laws import Draw
+from decentral.simulation.api import prepare
+from tests.helpers.laws import (
+    ALL,
+    FEDERATED,
+    N_WORKERS,
+    ON_CLUSTERS,
+    PIPELINES,
+    Draw,
+    draw_algorithm,
+)
+from tests.helpers.laws import network as network_of_stages
 
 pytestmark = pytest.mark.slow
 
@@ -123,3 +133,75 @@ def test_each_edge_loses_its_share_of_messages(draw, links, monkeypatch):
     assert sent.min() > 200
     deviation = np.sqrt(expected * (1 - expected) / sent)
     np.testing.assert_array_less(abs(lost / sent - expected), 5 * deviation)
+
+
+def uniform_descriptions(draw: Draw, n: int) -> list[dict]:
+    """Return one random network as general values, as a table and as a complete graph."""
+    latency_s = 10 ** draw.uniform("latency", -3, -0.5)
+    nics = [10 ** draw.uniform(f"NIC {worker}", 2, 4) for worker in range(n)]
+    common = draw.some(
+        0.4,
+        bandwidth_bytes_per_s=[10 ** draw.uniform("bandwidth", 2, 4)],
+        nic_bytes_per_s=[nics[0], nics],
+        duplex=["half"],
+        handshake=[True],
+        host_s_per_message=[0.003],
+        host_s_per_byte=[1e-4],
+    )
+    graph = nx.complete_graph(n)
+    nx.set_edge_attributes(graph, latency_s, "latency_s")
+    return [
+        {"links": common | {"latency_s": latency_s}},
+        {"links": common | {"latency_s": (latency_s * (1 - np.eye(n))).tolist()}},
+        {"links": common, "file": graph},
+    ]
+
+
+@pytest.mark.law(
+    ON_CLUSTERS - FEDERATED,
+    count=len(ALL),
+    kept=[(method, seed) for method in ("sgd", "demo") for seed in range(1, 9)],
+)
+def test_general_values_a_table_and_a_complete_graph_give_the_same_times(draw):
+    n = N_WORKERS if draw.method in PIPELINES else draw.choice("workers", [2, 3, 5, 12, 17])
+    problem = decentral.problem.quadratic(n, d=40)
+    if draw.method in PIPELINES:
+        problem = network_of_stages()
+    settings = {"speeds": [1.0, 0.7], "compute": {"kind": "log_normal", "mean_s": 1.0}}
+    general, *others = (
+        prepare(
+            problem,
+            "path" if draw.method == "relay_sgd" else "complete",
+            draw_algorithm(draw),
+            cluster=description | settings,
+            stop=30.0,
+            record={"count": 1, "trace": True},
+        ).trace
+        for description in uniform_descriptions(draw, n)
+    )
+    for other in others:
+        np.testing.assert_allclose(other.time_s, general.time_s, rtol=0, atol=1e-7)
+
+
+@pytest.mark.law({"sgd"}, kept=[("sgd", seed) for seed in range(1, 40)])
+def test_a_further_lossy_link_does_not_slow_an_all_reduce(draw):
+    n = draw.choice("sites", range(5, 50))
+    graphs = [
+        nx.cycle_graph(n),
+        nx.random_labeled_tree(n, seed=draw.seed),
+        nx.connected_watts_strogatz_graph(n + 1, 4, 0.3, seed=draw.seed),
+        nx.convert_node_labels_to_integers(nx.grid_2d_graph(2 + n % 5, 2 + n // 6)),
+    ]
+    graph = draw.choice("graph", graphs)
+    least_s = draw.choice("least latency", [0.001, 0.1])
+    for ends, edge in graph.edges.items():
+        edge["latency_s"] = draw.uniform(f"latency {ends}", least_s, 0.1)
+
+    def all_reduce_s():
+        price = decentral.cost.price("sgd", graph, parameters=100)
+        return price.step_s - price.compute_s
+
+    before_s = all_reduce_s()
+    ends = draw.choice("ends", list(nx.non_edges(graph)))
+    graph.add_edge(*ends, latency_s=draw.uniform("its latency", 0.0, 0.1), loss=0.9)
+    assert all_reduce_s() <= 1.1 * before_s

@@ -76,7 +76,7 @@ def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
         constant_slope, np.zeros(1), X, n=4, batch_size=4, dtype="float64"
     )
     options = {
-        "cluster": dc.Cluster(links=dc.Links(latency_s=1.0)),
+        "cluster": dc.Cluster(links=dc.Links(latency_s=2.0)),
         "stop": dc.StopAtGradients(1600),
         "record": RECORD,
     }

@@ -181,6 +181,12 @@ def test_noise_that_depends_on_the_count_is_not_left_out():
     own = type("Mine", (decentral.Problem,), MEMBERS | {"gradient": gradient})()
     key = jax.random.key(0)
     np.testing.assert_allclose(own.gradient(jnp.ones(2), own.shards, 0, key, 4), 2.25)
+
+    def on_top(self, params, shards, worker, key, count):
+        return self.stochastic_gradient(params, shards[worker], key) + 1 / count
+
+    other = type("Mine", (decentral.Problem,), MEMBERS | {"gradient": on_top})()
+    np.testing.assert_allclose(other.gradient(jnp.ones(2), other.shards, 0, key, 4), 2.25)
     table = decentral.problem.Quadratic.of(
         np.ones(2), np.ones((2, 2)), noise_table=np.ones((2, 3, 2))
     )

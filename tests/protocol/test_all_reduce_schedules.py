@@ -10,7 +10,8 @@ import pytest
 
 import decentral
 from decentral import AllReduce, Cluster, Links, cost
-from decentral.cluster import NodeLinks
+from decentral.cluster import NodeLinks, TableLinks
+from decentral.protocol import StepCosts
 from tests.helpers.networks import joined
 from tests.helpers.paths import DATA
 from tests.helpers.timelines import rows, timeline
@@ -167,9 +168,12 @@ def test_a_ring_queues_at_its_narrowest_link_even_if_another_one_is_longer():
 
 
 def test_a_ring_of_sites_waits_for_its_largest_site():
-    links = NodeLinks(placement=(0, 0, 1, 1, 1, 1), intra_latency_s=0.01, inter_latency_s=1.0)
+    links = NodeLinks(
+        placement=(0, 0, 1, 1, 1, 1), intra_latency_s=0.01, inter_latency_s=1.0, inter_bytes_per_s=1
+    )
     # The large site takes 2 * 3 steps for its ring, and 2 more to reach the members that send.
-    assert all_reduce_s(Cluster(links=links), 8, "auto", "complete", 6) == pytest.approx(2.08)
+    # Between the sites, two rings each pass on two pieces of 2 bytes.
+    assert all_reduce_s(Cluster(links=links), 8, "auto", "complete", 6) == pytest.approx(6.08)
 
 
 @pytest.mark.parametrize("racks", [0, 2])
@@ -190,11 +194,146 @@ def test_drawing_the_switches_of_sites_does_not_slow_down_auto(sites, machines, 
 
 
 @pytest.mark.parametrize("k", [2, 5, 16])
-def test_identical_links_give_the_textbook_times(k):
-    cluster = Cluster(links=Links(0.02, 1e8))
-    ring_s, tree_s = (all_reduce_s(cluster, 8e6, kind, "path", k) for kind in ("ring", "tree"))
+def test_a_ring_on_identical_links_has_its_textbook_time(k):
+    ring_s = all_reduce_s(Cluster(links=Links(0.02, 1e8)), 8e6, "ring", "path", k)
     assert ring_s == pytest.approx(2 * (k - 1) * (0.02 + 0.08 / k))
-    assert tree_s == pytest.approx(2 * math.ceil(math.log2(k)) * (0.02 + 0.08))
+
+
+@pytest.mark.parametrize(("k", "depth"), [(16, 4), (17, 5), (64, 6)])
+def test_with_nics_two_binary_trees_send_the_message_twice(k, depth):
+    cluster = Cluster(links=Links(0.001, nic_bytes_per_s=1e6))
+    tree_s = all_reduce_s(cluster, 1e6, "tree", "path", k)
+    assert tree_s == pytest.approx(2 * depth * 0.001 + 2.0)
+
+
+@pytest.mark.parametrize("fast_worker", range(4))
+def test_the_worker_with_a_fast_nic_is_the_center_of_a_star(fast_worker):
+    nics = tuple(np.where(np.arange(4) == fast_worker, 1e7, 1e6))
+    cluster = Cluster(links=Links(0.1, nic_bytes_per_s=nics))
+    assert all_reduce_s(cluster, 1e6, "auto", "path", 4) == pytest.approx(2 * 0.1 + 1.0)
+
+
+def test_the_tree_starts_at_the_center_of_a_grid():
+    graph = nx.convert_node_labels_to_integers(nx.grid_2d_graph(4, 4))
+    nx.set_edge_attributes(graph, 0.1, "latency_s")
+    assert all_reduce_s(graph, 8) == pytest.approx(2 * 4 * 0.1)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_ring_of_a_table_does_not_follow_its_rows(seed):
+    generator = np.random.default_rng(seed)
+    places = generator.random((20, 2))
+    times_s = []
+    for _ in range(3):
+        places = generator.permutation(places)
+        table_s = np.linalg.norm(places[:, None] - places, axis=2)
+        times_s.append(all_reduce_s(Cluster(links=TableLinks(table_s)), 8, "ring", "path", 20))
+    graph = nx.from_numpy_array(table_s, edge_attr="latency_s")
+    assert times_s == pytest.approx([all_reduce_s(graph, 8, "ring")] * 3, rel=0.05)
+
+
+def test_the_regions_of_a_table_follow_its_rows():
+    continent = np.arange(4) % 2
+    table_s = np.where(continent[:, None] == continent, 0.001, 0.1) * (1 - np.eye(4))
+    protocol = decentral.Federated(regions=2)
+    environment = protocol.environment(
+        decentral.topology.named("complete", n=4),
+        decentral.HALoS().requirements(None),
+        Cluster(links=TableLinks(table_s)),
+    )
+    assert list(protocol.server_places(environment))[1:] == [0, 2]
+
+
+def radios(seed, n=30):
+    """Return a network whose longer links lose more, and have random bandwidths."""
+    rng = random.Random(seed)
+    graph = nx.random_geometric_graph(n, 0.45, seed=seed)
+    for source, target, edge in graph.edges(data=True):
+        distance = math.dist(graph.nodes[source]["pos"], graph.nodes[target]["pos"]) / 0.45
+        edge.update(latency_s=0.01, loss=0.95 * distance**3 * rng.random())
+        edge[RATE] = 10 ** rng.uniform(6, 8)
+    return graph
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size_bytes", [8, 1e6])
+@pytest.mark.parametrize("seed", range(3))
+def test_deleting_lossy_links_hardly_speeds_up_an_all_reduce(seed, size_bytes):
+    graph = radios(seed)
+    whole_s = all_reduce_s(graph, size_bytes)
+    for most_loss in (0.5, 0.3, 0.2):
+        lossy = [(*ends,) for *ends, loss in graph.edges(data="loss") if loss > most_loss]
+        graph.remove_edges_from(lossy)
+        if nx.is_connected(graph):
+            assert whole_s < 1.1 * all_reduce_s(graph, size_bytes)
+
+
+def test_the_tree_prefers_edges_whose_own_loss_is_below_the_general_one():
+    graph = nx.complete_graph(5)
+    nx.set_edge_attributes(graph, 0.1, "latency_s")
+    nx.add_path(graph, range(5), loss=0.0)
+    assert all_reduce_s({"file": graph, "faults": {"loss": 0.9}}, 8) == pytest.approx(4 * 0.1)
+
+
+def ring_with(n, **of_one_edge):
+    graph = nx.cycle_graph(n)
+    graph.edges[2, 3].update(of_one_edge)
+    return graph
+
+
+def notes_of(graph, protocol=None, **links):
+    cluster = {"links": {"latency_s": 0.1} | links}
+    return " ".join(cost.price("sgd", cluster, protocol, graph, parameters=100).notes)
+
+
+@pytest.mark.slow
+def test_only_the_bytes_on_a_lossy_edge_are_sent_again():
+    graph = nx.star_graph(15)
+    nx.set_edge_attributes(graph, 0.1, "latency_s")
+    reliable = cost.price("sgd", graph, parameters=100)
+    graph.edges[0, 1]["loss"] = 0.5
+    lossy = cost.price("sgd", graph, parameters=100)
+    assert lossy.sent_bytes == pytest.approx(16 / 15 * reliable.sent_bytes)
+
+
+@pytest.mark.slow
+def test_a_note_names_a_lossy_link_that_more_than_doubles_the_time():
+    ring = AllReduce(collective="ring")
+    assert "from 2 to 3, which loses 90%" in notes_of(ring_with(8, loss=0.9), ring)
+    assert "loses" not in notes_of(ring_with(8, loss=0.4), ring)
+    assert "loses" not in notes_of(ring_with(8, loss=0.9))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attribute", ["loss", "jitter_sigma"])
+def test_a_note_says_if_only_noise_makes_the_graph_a_slower_network(attribute):
+    graph = ring_with(16, **{attribute: 0.001})
+    assert f"attribute {attribute} makes the graph a physical network" in notes_of(graph)
+    assert "1.6 s instead of 0.2 s" in notes_of(graph)
+    problem = decentral.problem.quadratic(n=16, d=2)
+    cluster = Cluster(links=Links(0.1))
+    result = decentral.simulate(problem, graph, decentral.SGD(0.1), cluster=cluster, stop=9.0)
+    assert "physical network" in decentral.Comparison([result]).table()
+
+    assert "physical" not in notes_of(nx.compose(nx.complete_graph(16), graph))
+    nx.set_edge_attributes(graph, 0.1, "latency_s")
+    assert "physical" not in notes_of(graph)
+
+
+@pytest.mark.parametrize("lossy_worker", [0, 5])
+@pytest.mark.parametrize("latency_s", [0.0, 0.1])
+def test_a_server_and_a_spanning_tree_avoid_lossy_links(lossy_worker, latency_s):
+    graph = nx.complete_graph(8)
+    for *ends, edge in graph.edges(data=True):
+        edge.update(latency_s=latency_s, loss=0.5 * (lossy_worker in ends), **{RATE: 1e4})
+    graph.edges[1, 2]["loss"] = 0.9
+    topology, cluster = joined(graph)
+    assert cluster.server_site_for(8) not in (lossy_worker, 1, 2)
+
+    protocol = decentral.SpanningTree(root=1)
+    requirements = decentral.SGD().requirements(None)
+    environment = protocol.environment(topology, requirements, cluster, StepCosts(model_bytes=100))
+    assert protocol.parents(environment, 0)[2] not in (1, lossy_worker)
 
 
 @pytest.mark.slow

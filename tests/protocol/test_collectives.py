@@ -75,16 +75,14 @@ class RandomNetwork:
 
     def messages_of(self, collective, members):
         """Return the bytes that a collective sends over each link in total."""
-        members, k = sorted(members, key=lambda worker: (self.site[worker], worker)), len(members)
-        if collective == "tree" and isinstance(self.links, TableLinks):
-            # Between sites, the shape of the tree depends on the network.
-            tree = fastest_schedule(self.links, np.sort(members), SIZE, 0, "tree")
-            return [(a, b, SIZE) for a, b in zip(tree.source, tree.target, strict=True) if a != b]
-        if collective == "tree":
-            edges = [(members[child], members[child & (child - 1)]) for child in range(1, k)]
-            return [(a, b, SIZE) for edge in edges for a, b in (edge, edge[::-1])]
-        size = SIZE * (k - 1) * (2 / k if collective == "ring" else 1)
-        return [(members[i - 1], members[i], size) for i in range(k) if k > 1]
+        schedule = fastest_schedule(self.links, np.array(sorted(members)), SIZE, 0, collective)
+        k = len(members)
+        if k < 2:
+            return []
+        assert {*schedule.source} == {*schedule.target} == members
+        total_bytes = SIZE * (k - 1) * (k if collective == "gather" else 2)
+        assert schedule.sent_bytes.sum() == pytest.approx(total_bytes)
+        return list(zip(schedule.source, schedule.target, schedule.sent_bytes, strict=True))
 
 
 PROTOCOLS = {
@@ -227,19 +225,16 @@ def test_collectives_pay_the_tcp_window_and_the_host_costs():
         0.05, tcp_window_bytes=50, tcp_streams=2, host_s_per_message=0.01, host_s_per_byte=1e-4
     )
     assert collective_s(links, 4, "ring") == pytest.approx(6 * (0.06 + 0.25 + 0.025))
-    assert collective_s(links, 4, "tree") == pytest.approx(4 * (0.06 + 1 + 0.1))
+    # The center of the star prepares three messages.
+    assert collective_s(links, 4, "tree") == pytest.approx(2 * 0.06 + 1 + 3 * 0.1)
     assert collective_s(links, 4, "gather") == pytest.approx(3 * (0.06 + 1 + 0.1))
 
 
 def test_the_messages_of_a_step_share_a_nic():
     half = Links(0.05, nic_bytes_per_s=1e3, duplex="half")
     assert collective_s(half, 4, "ring") == pytest.approx(6 * (0.05 + 2 * 0.25))
-    # With nodes of 4 and 8 workers, only one of the three levels of the tree leaves a node.
-    assert collective_s(
-        NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree"
-    ) == pytest.approx(2 * 1.2)
-    # With nodes of 3 and 6 workers, the links 3 -> 2 and 4 -> 0 do, on two different levels.
-    assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(2 * 2.0)
+    # The sum of each node leaves it only once, while the mean arrives.
+    assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(1.0)
 
 
 def diloco(compressor, links, collective="auto", n=16):
@@ -282,7 +277,7 @@ def diloco(compressor, links, collective="auto", n=16):
 def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(
     compressor, message_bytes, messages
 ):
-    duration_s, sent_bytes = diloco(compressor, Links(bandwidth_bytes_per_s=4096.0))
+    duration_s, sent_bytes = diloco(compressor, Links(nic_bytes_per_s=4096.0))
     assert duration_s == pytest.approx(messages * message_bytes / 4096)
     assert sent_bytes == pytest.approx(messages * message_bytes)
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 CENTERS = np.array([[-2.0, 1.0], [0.0, 1.0], [2.0, 1.0], [4.0, 1.0]])
 PROBLEM = decentral.problem.Quadratic.of(np.ones(4), CENTERS)
-SLOW_LINKS = decentral.Cluster(links=decentral.Links(latency_s=0.5))
+SLOW_LINKS = decentral.Cluster(links=decentral.Links(latency_s=1.0))
 EVERY_SECOND = decentral.Record(count=30)
 
 

@@ -233,6 +233,25 @@ def has_reordered_nodes(topology: Topology | DirectedTopology, cluster: Cluster 
     return topology.is_reordered or any(REORDERED in graph.graph for graph in graphs)
 
 
+def links_without_edge_noise(
+    cluster: Cluster, topology: Topology | DirectedTopology
+) -> LinkModel | None:
+    """Return the links without the edges' losses and jitter, if only these make a network."""
+    settings = cluster.origin and cluster.origin.settings
+    if not settings or settings.topology is None or cluster.links.routing is None:
+        return None
+    own_keys = GraphAttributes(settings.topology, {}).own_keys(settings.tables) - {"speed"}
+    has_named_attributes = subtable(settings.tables.get("graph", {}), "latency", "bandwidth")
+    if not own_keys or not own_keys <= LINE_NOISE.keys() or has_named_attributes:
+        return None
+    graph = settings.topology.copy()
+    for *_, attributes in graph.edges(data=True):
+        for key in LINE_NOISE:
+            attributes.pop(key, None)
+    links = described_by(settings._replace(topology=graph)).cluster_of(topology).links
+    return links if links.routing is None else None
+
+
 def warn_of_matrices_without_labels(given: Cluster | nx.Graph | Mapping | str | None) -> None:
     """Warn of each matrix of a cluster whose rows are matched to the workers by position."""
     tables = _settings_of(given).tables

@@ -29,9 +29,10 @@ with fewer hops.
 def link_seconds(
     topology: Topology | DirectedTopology, cluster: Cluster, message_bytes: float, seed: int
 ) -> scipy.sparse.csr_matrix:
-    """Return the mean transfer time along each edge, shape ``(senders, receivers)``."""
+    """Return each edge's mean transfer time with retransmissions, ``(senders, receivers)``."""
     links = LinkTable.of_graph(cluster.links, topology, message_bytes, seed)
-    seconds = (links.latency_ns + links.transmission_ns) / 1e9 + _HOP_S
+    attempts = cluster.mean_attempts(links.source, links.target)
+    seconds = attempts * (links.latency_ns + links.transmission_ns) / 1e9 + _HOP_S
     return scipy.sparse.csr_matrix(
         (seconds, (links.source, links.target)), shape=(topology.n, topology.n)
     )

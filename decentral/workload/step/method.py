@@ -19,17 +19,19 @@ class GradientAllReduce:
     Attributes:
         workers: The workers and the links between them.
         size_bytes: The size of a gradient.
+        schedule_s: The duration of the fastest ring or tree, or infinity if only NCCL applies.
+        follows_nccl: Whether NCCL's closed form replaces that duration if it is faster.
         gradients: The number of gradients of a worker that share one all-reduce.
         overlap: The share of a gradient's time that can hide it, or None for that of the
             last backward pass.
-        schedule_s: The duration if NCCL's closed forms do not apply, as between sites.
     """
 
     workers: Communicator
     size_bytes: float
+    schedule_s: float
+    follows_nccl: bool
     gradients: int = 1
     overlap: float | None = None
-    schedule_s: float | None = None
 
 
 @dataclasses.dataclass(frozen=True)

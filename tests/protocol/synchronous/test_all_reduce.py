@@ -249,13 +249,11 @@ def test_shares_minimize_the_makespan(speeds, total):
 
 @pytest.mark.parametrize("n", [2, 5, 8])
 def test_how_long_an_all_reduce_takes(n):
-    """Ring: 2 (n - 1) (latency + bytes/n/bandwidth); tree: 2 ceil(log2 n)
-    (latency + bytes/bandwidth).
-    """
+    """The ring has 2 (n - 1) steps with 1/n of the bytes, and the star streams all bytes."""
     links = Links(latency_s=0.01, bandwidth_bytes_per_s=1e4)
     for kind, expected in (
         ("ring", 2 * (n - 1) * (0.01 + 0.1 / n)),
-        ("tree", 2 * np.ceil(np.log2(n)) * (0.01 + 0.1)),
+        ("tree", 2 * 0.01 + 0.1),
     ):
         trace = run(AllReduce(collective=kind), Cluster(links=links), n)
         np.testing.assert_allclose(np.diff(trace.time_s), 1 + expected)
@@ -263,7 +261,7 @@ def test_how_long_an_all_reduce_takes(n):
         for overlap in (0.1, 1.0):
             hidden = run(AllReduce(collective=kind, overlap=overlap), Cluster(links=links), n)
             np.testing.assert_allclose(np.diff(hidden.time_s), 1 + max(0, expected - overlap))
-    lossy = run(AllReduce(), Cluster(links=links, faults=Faults(loss=0.5)), n)
+    lossy = run(AllReduce(collective="ring"), Cluster(links=links, faults=Faults(loss=0.5)), n)
     np.testing.assert_allclose(lossy.duration_s, 4 * (n - 1) * (0.01 + 0.1 / n))
 
 
