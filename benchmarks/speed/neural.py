@@ -72,7 +72,7 @@ def pipelines(table: Table, quick: bool) -> None:
     algorithm = decentral.PETRA(
         {"kind": "sgd", "learning_rate": learning_rate, "momentum": momentum}
     )
-    lockstep = decentral.Pipeline(backward=1, reconstruct=0, turn=1)
+    lockstep = decentral.Pipeline(forward=1, backward=1, reconstruct=0, turn=1)
     environment = environment_of(lockstep, topology.named("path", n=stages), algorithm, problem)
     generate = Stopwatch(lockstep.timeline, environment, StopAtTime(float(ticks)), 0)
     generate()  # Warm up, as for the other timings.

@@ -81,8 +81,9 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
             treats a fragment as one vector, so there is one scale or one top-k selection per
             fragment and not per tensor.
         delay: :math:`\tau`, the number of steps between sending a fragment and merging it, from 0
-            to H. With 0, workers wait for the whole all-reduce. Above H / P, the all-reduces of
-            several fragments are in progress at once.
+            to H. With 0, workers wait for the whole all-reduce. The all-reduces run one after
+            the other, as on one NCCL communicator. A delay above H / P therefore cannot hide an
+            all-reduce that takes longer than H / P steps, and a run warns of that.
         fragment_by: How the model is divided. ``"size"`` cuts the flattened parameters into P equal
             slices. ``"tensors"`` gives each fragment the same number of whole tensors, in the order
             of ``jax.tree.leaves``, like the groups of layers in the paper. If these groups differ
@@ -220,6 +221,7 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
             local_steps=self._round_steps,
             common_state=True,
             delay_steps=self.delay,
+            stores_message=True,
             gathered=self.compressor is not None and not self.compressor.reducible,
         )
 

@@ -492,8 +492,8 @@ def _streaming_trees(
     hops_ns = np.zeros((*trees.shape, 2))
     hops_ns[tree, child] = table.empty_latency_ns[rows].reshape(2, -1).T
     latency_ns = max(
-        sums_to_root(of_tree_ns, parents).max(axis=0).sum()
-        for of_tree_ns, parents in zip(hops_ns, trees, strict=True)
+        sums_to_root(hops_ns[index], parents).max(axis=0).sum()
+        for index, parents in enumerate(trees)
     )
     host_ns = 1e9 * links.host_s_per_byte * part_bytes * np.bincount(source[rows]).max()
     # Within a site, a link has the rate of a node's hardware, which all links of a worker share.

@@ -795,8 +795,13 @@ def result_notes(
     for row in rows:
         info = row.result.info
         of_cells = [row.cells[key].note for key in shown_keys if key in row.cells]
+        in_comparison = [
+            note
+            for note in info.get("comparison_notes", ())
+            if any(note not in other.info.get("comparison_notes", ()) for other in results)
+        ]
         for note in dict.fromkeys(
-            filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])
+            filter(None, [*info.get("notes", ()), *in_comparison, info.get("stand_in"), *of_cells])
         ):
             users_of.setdefault(note, []).append(row.result)
     common = [note for note, users in users_of.items() if len(users) == len(rows)]

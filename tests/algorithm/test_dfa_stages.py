@@ -200,7 +200,7 @@ def test_axes_and_memory():
     """
     task, micro_batches = layered(), 3
     algorithm = DFA(optimizer=SGD, accumulate=micro_batches)
-    protocol = Pipeline(schedule="dfa", micro_batches=micro_batches, backward=1.0)
+    protocol = Pipeline(schedule="dfa", micro_batches=micro_batches, forward=1.0, backward=1.0)
     trace = timeline(
         task, protocol, StopAtTime(9.0), algorithm
     )  # P - 1 + 2 M covers one flush and the start of the next.

@@ -3,12 +3,14 @@ and their price.
 """
 
 import dataclasses
+import warnings
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
+import decentral
 import decentral as d
 from decentral import Cluster, DecoupledDiLoCo, Faults, Federated, Links, Rounds, StreamingDiLoCo
 from decentral.analysis.activity import utilization
@@ -290,3 +292,28 @@ def test_decoupled_diloco_does_not_compress_padded_fragments():
     algorithm = DecoupledDiLoCo(SGD, fragments=3, fragment_by="tensors", compressor="int4")
     with raises_invalid("algorithm.fragment_by", got="tensors"):
         final(three_tensors(), algorithm, Federated(), 3)
+
+
+def test_a_delay_needs_a_class_that_stores_its_message():
+    @decentral.pytree
+    class Fresh(decentral.LocalSGD):
+        def requirements(self, environment):
+            return decentral.protocol.Requirements(patterns=("average",), delay_steps=3)
+
+    with pytest.raises(decentral.InvalidInput, match="stores_message=True"):
+        decentral.simulate(decentral.problem.quadratic(n=2, d=2), "complete", Fresh(0.1), stop=9.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("delay", "latency_s", "waits_in_queue"), [(4, 1.5, True), (4, 0.9, False), (2, 1.5, False)]
+)
+def test_a_run_warns_if_delayed_all_reduces_queue(delay, latency_s, waits_in_queue):
+    method = decentral.StreamingDiLoCo(0.01, local_steps=4, fragments=2, delay=delay)
+    problem = decentral.problem.quadratic(n=2, d=2)
+    cluster = {"links": {"latency_s": latency_s}}
+    with warnings.catch_warnings(action="ignore", category=decentral.RunWarning):
+        result = decentral.simulate(problem, "complete", method, cluster=cluster, stop=100.0)
+    assert any("one after the other" in text for text in result.warnings) == waits_in_queue
+    if delay == 4:
+        assert (result.metrics["gradients"][0, -1] < 190) == waits_in_queue

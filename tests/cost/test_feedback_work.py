@@ -101,7 +101,7 @@ def test_petra_is_charged_a_second_forward_pass(model):
 @pytest.mark.parametrize(("model", "passes"), [("mlp", 2), ("transformer", 3)])
 def test_a_stage_of_a_dfa_pipeline_saves_only_what_it_omits(model, passes):
     problem = MODELS[model](4)
-    price = cost.price("dfa", decentral.Cluster(), problem=problem)
+    price = cost.price("dfa", decentral.Cluster(), {"forward": 1.0}, problem=problem)
     assert price.step_s / 4 == pytest.approx(passes, rel=0.1)
 
 

@@ -8,6 +8,7 @@ import pytest
 
 import decentral
 from decentral import cost
+from decentral._internal.units import format_number
 from decentral.cost import what_if
 
 pytestmark = pytest.mark.slow
@@ -367,3 +368,24 @@ def test_the_speeds_of_nodes_do_not_change_their_network(speeds):
         return report.prices["all_reduce"].update_s
 
     assert update_s(speeds=speeds) == pytest.approx(update_s(), rel=0.03)
+
+
+@pytest.mark.slow
+def test_the_price_is_the_sum_of_the_fees_for_devices_and_traffic():
+    prices = {"device_hour": 2.0, "traffic_gb": 0.02}
+    spec = {"cluster": {"file": "wan_five", "model": "125m", "tokens": 1e10, "prices": prices}}
+    report = cost.compare_methods(spec, algorithms=["all_reduce"])
+    (name, result), *_ = report.prices.items()
+    totals = report.data()["algorithms"][name]["totals"]
+    assert min(totals["money"], totals["traffic_money"]) > 0
+    assert totals["price"] == pytest.approx(totals["money"] + totals["traffic_money"])
+    assert report.further_cells(result)["price"] == format_number(totals["price"])
+    assert "fee" not in report.table()
+    assert "device fee" in report.table(why=True)
+
+    plan = cost.plan(spec, algorithms=["all_reduce"])
+    values = plan.data()["algorithms"][name]
+    fees = values["lowest_device_fee"] + values["lowest_traffic_fee"]
+    assert values["lowest_price"] == pytest.approx(fees)
+    assert "traffic fee" not in plan.table()
+    assert "traffic fee" in plan.table(why=True)

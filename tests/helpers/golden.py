@@ -661,8 +661,8 @@ WAYS: dict[str, tuple[Any, Any]] = {
     "quorum": (Federated(quorum=3, grace_s=0.4), failing()),
     "spanning tree": (SpanningTree(everyone=True), UNEQUAL),
     "overlapped": (Overlapped(), UNEQUAL),
-    "pipeline": (Pipeline(gossip_every=3), Cluster(speeds=(3.0, 2.0))),
-    "pipeline, dfa": (Pipeline("dfa", gossip_every=3), Cluster(speeds=(3.0, 2.0))),
+    "pipeline": (Pipeline(forward=1.0, gossip_every=3), Cluster(speeds=(3.0, 2.0))),
+    "pipeline, dfa": (Pipeline("dfa", forward=1.0, gossip_every=3), Cluster(speeds=(3.0, 2.0))),
     "recorded": (LOG, None),
 }
 

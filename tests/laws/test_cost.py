@@ -277,7 +277,11 @@ def rows_on(graph: nx.Graph, method: str, **settings) -> list[cost.Price]:
     return list(cost.compare_methods(spec).prices.values())
 
 
-@pytest.mark.law(PRICED, count=2, kept=[("sgd", 1), ("diloco", 2), ("a2cid2", 3), ("dadao", 136)])
+@pytest.mark.law(
+    PRICED,
+    count=2,
+    kept=[("sgd", 1), ("diloco", 2), ("a2cid2", 3), ("dadao", 136), ("gpipe", 1), ("1f1b", 2)],
+)
 def test_the_shares_of_the_time_explain_the_mfu_and_the_gain_from_free_links(draw):
     graph = unequal_sites(draw.seed)
     rows = rows_on(graph, draw.method)
@@ -298,9 +302,26 @@ def test_the_shares_of_the_time_explain_the_mfu_and_the_gain_from_free_links(dra
         assert row.performance.overhead == pytest.approx(lost, abs=1e-9)
     for row in free_rows:
         assert row.time_shares["between workers"] + row.time_shares["between nodes"] < 0.01
-    if draw.method not in PIPELINES:  # Their micro-batches depend on the links.
-        gain = 1 - rows[0].performance.mfu / free_rows[0].performance.mfu
-        assert rows[0].time_shares["between workers"] == pytest.approx(gain, abs=0.1)
+    gain = 1 - rows[0].performance.mfu / free_rows[0].performance.mfu
+    assert rows[0].time_shares["between workers"] == pytest.approx(gain, abs=0.1)
+
+
+@pytest.mark.law(PIPELINES - {"dfa"}, count=4, kept=[("1f1b", 1), ("gpipe", 1), ("gpipe", 2)])
+def test_on_slow_links_a_pipeline_gets_the_best_micro_batches_and_its_whole_overhead(draw):
+    graph = nx.path_graph(draw.choice("sites", [2, 3]))
+    nx.set_edge_attributes(graph, 0.004, "latency_s")
+    nx.set_edge_attributes(graph, 10 ** draw.uniform("rate", 8.7, 9.7), "bandwidth_bytes_per_s")
+    hardware = H100 | {"devices_per_worker": 32}
+    cluster = {"file": graph, "model": DENSE, "hardware": hardware, "global_batch": 128}
+    chosen = cost.price(draw.method, cluster).performance
+    for count in (2, 8, 32):
+        fixed = cost.price({"kind": draw.method, "accumulate": count}, cluster).performance
+        assert chosen.tokens_per_s > 0.95 * fixed.tokens_per_s
+    free = cost.price(draw.method, cluster | {"bandwidth_factor": 1e5, "latency_factor": 1e-5})
+    # The overhead also includes the idling that remains on free links.
+    remaining = chosen.tokens_per_s / free.performance.tokens_per_s
+    expected = 1 - remaining * (1 - free.performance.overhead)
+    assert chosen.overhead == pytest.approx(expected, abs=0.03)
 
 
 @pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:4])

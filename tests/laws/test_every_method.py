@@ -21,6 +21,7 @@ from decentral.simulation.api import prepare
 from tests.helpers.laws import (
     ALL,
     DIMENSION,
+    FLUSHED,
     N_WORKERS,
     ON_CLUSTERS,
     PIPELINES,
@@ -150,6 +151,58 @@ def test_cost_gives_a_price_or_a_reason(name):
     price = decentral.cost.price(algorithm_of(name), **inputs)
     assert 0 < price.step_s < np.inf
     assert 0 < price.sent_bytes < np.inf
+
+
+# -- the compute time ------------------------------------------------------------------------------
+
+STAGE_SHARES = np.array([2, 3, 3, 3]) / 11
+"""The operations of equal layers, of which the first needs no gradient of its input."""
+MICRO_BATCHES = 12
+
+
+def pipeline_batches_per_gradient_time(kind: str) -> float:
+    """Return the throughput of a schedule, by its formula for the slowest stage."""
+    slowest = STAGE_SHARES.max()
+    if kind in FLUSHED:
+        return MICRO_BATCHES / (MICRO_BATCHES + N_WORKERS - 1) / slowest
+    # In DFA, projecting the error of this narrow network replaces the gradient of the input.
+    return 1 / slowest
+
+
+@pytest.mark.parametrize("gradient_s", [None, 0.25], ids=["no cluster", "cluster"])
+@pytest.mark.parametrize("kind", sorted(ON_CLUSTERS))
+def test_the_compute_time_is_that_of_a_whole_gradient(kind, gradient_s):
+    algorithm = draw_algorithm(Draw(kind, 0))
+    expected = N_WORKERS
+    if kind in PIPELINES:
+        algorithm["accumulate"] = MICRO_BATCHES
+        expected = pipeline_batches_per_gradient_time(kind)
+    inputs = inputs_of(GROUP_OF[kind]) | {"cluster": gradient_s and {"compute": gradient_s}}
+    trace = prepare(
+        algorithm=algorithm,
+        protocol=PROTOCOLS.get(kind),
+        stop=200 * (gradient_s or 1.0),
+        record={"count": 1, "trace": True},
+        **inputs,
+    ).trace
+    assert trace.gradients_of_workers.sum() / 200 == pytest.approx(expected, rel=0.1)
+
+
+def test_a_table_says_what_sets_a_pipeline_apart():
+    methods = {
+        "all_reduce": decentral.SGD(0.05),
+        "divided": (decentral.PETRA(0.05), decentral.Pipeline(streams=1)),
+        "two_streams": decentral.PETRA(0.05),
+        "undivided": (decentral.PETRA(0.05), decentral.Pipeline(streams=1, forward=1.0)),
+    }
+    runs = decentral.compare(network(), "complete", methods, stop=40.0, record={"count": 1})
+    plain = runs.only("all_reduce", "divided").table()
+    assert not re.search("differ in|forward", plain)
+    assert "use Pipeline(streams=1)" in runs.only("all_reduce", "two_streams").table()
+    assert "not divided among the stages" in runs.only("all_reduce", "undivided").table()
+    assert "full speed" not in runs.only("two_streams").table()
+    # After the first round trip, a batch takes 1 + 2 + 1 forward passes.
+    assert runs["undivided"].metrics["gradients"][0, -1] == pytest.approx(40 / 4, abs=1)
 
 
 # -- copies ----------------------------------------------------------------------------------------

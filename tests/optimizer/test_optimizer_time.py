@@ -159,9 +159,9 @@ def test_stages_of_a_pipeline_take_longer_backward_passes():
     own = parameters_of(chain) * cost.learned(4).flops / product_flops(chain)
     assert each.costs.optimizer_share == pytest.approx(own)
     batch_s = [1 / (one.gradients_per_s * 3) for one in (plain, each, half)]
-    # There are three stages, and a gradient costs three forward passes.
-    assert batch_s[1] - batch_s[0] == pytest.approx(3 * 3 * own)
-    assert batch_s[2] - batch_s[0] == pytest.approx(3 * 3 * own / 2)
+    # The stages divide the optimizer's time among them, as they do the gradient's second.
+    assert batch_s[1] - batch_s[0] == pytest.approx(own)
+    assert batch_s[2] - batch_s[0] == pytest.approx(own / 2)
 
 
 @pytest.mark.slow

@@ -86,9 +86,9 @@ class Pipeline(NodeProtocol):
     gradients pass backward. The last stage runs the forward and the backward pass as a single pass,
     which is called ``turn``.
 
-    For each batch, a worker draws one random compute time from the cluster. The arguments
-    ``forward``, ``backward`` and ``turn`` give the durations of the passes as
-    multiples of this time.
+    For each batch, a worker draws one random compute time from the cluster, which is the time of
+    a gradient of the whole model. A stage takes its share of the model's operations, and its
+    forward pass takes a third of that share. :ref:`pipeline-times` has an example.
 
     A forward pass reads the parameters when it starts, and the run's trace records it at its start.
     A ``turn`` or a backward pass updates the parameters when it ends, and the trace records it at
@@ -145,8 +145,11 @@ class Pipeline(NodeProtocol):
             stage, and defaults to ``micro_batches`` if that is set and to J + 1 otherwise.
         micro_batches: The number of batches between two flushes, which must equal the algorithm's
             number of batches per update. Only ``dfa`` needs it, to turn flushes on.
-        forward: The duration of a forward pass, as a multiple of the cluster's compute time.
-        backward: The duration of a backward pass, in the same unit as ``forward``. The default
+        forward: The duration of every stage's forward pass, as a multiple of a stated compute
+            time, which is then not divided among the stages. Papers that count forward passes have
+            ``forward=1``. With a measured time or named devices, it scales the forward pass.
+        backward: The duration of a backward pass, in the same unit as ``forward``. Without
+            ``forward``, that unit is the stage's forward pass. The default
             is 2. For ``dfa`` it is the duration of an update, whose default follows from the model.
             It is 1 for a stage that is one matrix, and 2 for a block of a transformer.
         reconstruct: The time that a stage needs to restore the activations that it has not stored,
@@ -189,7 +192,7 @@ class Pipeline(NodeProtocol):
     schedule: PipelineSchedule | None = None
     window: int | None = None
     micro_batches: int | None = None
-    forward: float = 1.0
+    forward: float | None = None
     backward: float | None = None
     reconstruct: float | None = None
     turn: float | None = None
@@ -271,7 +274,7 @@ class Pipeline(NodeProtocol):
         """Check that the durations of the passes are in range."""
         for name in ("forward", "backward", "turn"):
             value = getattr(self, name)
-            if name == "forward" or value is not None:
+            if value is not None:
                 check_number(f"protocol.{name}", value, 0, math.inf, above=True)
         check_number("protocol.feedback_s", self.feedback_s, 0, math.inf)
         if self.reconstruct is not None:
@@ -289,19 +292,21 @@ class Pipeline(NodeProtocol):
     def costs(self) -> tuple[float, float, float]:
         """The durations ``(forward, backward, combined)`` of one batch in one stage.
 
-        They are multiples of the compute time that the cluster gives for the stage's worker.
+        They are multiples of the compute time of the stage's worker, times the stage's entry of
+        ``StepCosts.stage_scales``.
         ``backward`` includes the time to reconstruct or recompute the stage's input, if the input
         was not stored. ``combined`` applies only to the last stage, which runs the forward and the
         backward pass of a batch as a single pass.
         """
+        forward = self.forward or 1.0
         backward = self.backward
         if backward is None:
             backward = 1.0 if self._dfa else 2.0
         reconstruct = self.reconstruct
         if reconstruct is None:
-            reconstruct = self.forward if self._petra else 0.0
-        turn = self.forward + backward if self.turn is None else self.turn
-        return self.forward, backward + reconstruct, turn
+            reconstruct = forward if self._petra else 0.0
+        turn = forward + backward if self.turn is None else self.turn
+        return forward, backward + reconstruct, turn
 
     def with_update_share(self, share: float) -> Pipeline:
         """Return a copy in which ``backward`` defaults to a share of a whole backward pass."""
@@ -317,18 +322,19 @@ class Pipeline(NodeProtocol):
         """Return :attr:`costs` with a learned optimizer's step added to the backward passes."""
         forward, backward, turn = self.costs
         # optimizer_share is relative to a whole gradient, which counts as three forward passes.
-        optimizer = 3 * self.forward * optimizer_share
+        optimizer = 3 * forward * optimizer_share
         return forward, backward + optimizer, turn + optimizer
 
     @property
-    def _two_streams(self) -> bool:
+    def has_two_streams(self) -> bool:
+        """Whether a stage can run a forward and a backward pass at once."""
         return self._petra if self.streams is None else self.streams == 2
 
     @property
     def occupancy(self) -> float:
         """The time for which a batch occupies the busiest stage, in compute times."""
         forward, backward, turn = self.costs
-        passes = max(forward, backward) if self._two_streams else forward + backward
+        passes = max(forward, backward) if self.has_two_streams else forward + backward
         return passes if self._dfa else max(passes, turn)
 
     def most_in_flight(self, stages: int) -> int:
@@ -376,7 +382,7 @@ class Pipeline(NodeProtocol):
         """
         forward, backward, turn = self._costs_with_optimizer(optimizer_share)
         if self._dfa:
-            streams = 2 if self._two_streams else 1
+            streams = 2 if self.has_two_streams else 1
             longest = max(forward, backward) if streams == 2 else forward + backward
             if self.micro_batches is not None:
                 longest = dfa_times(
@@ -386,7 +392,7 @@ class Pipeline(NodeProtocol):
             return min(1 / longest, self.most_in_flight(stages) / (stages * forward + backward))
         round_trip = (stages - 1) * (forward + backward) + turn
         longest = (
-            max(forward, backward, turn) if self._two_streams else max(forward + backward, turn)
+            max(forward, backward, turn) if self.has_two_streams else max(forward + backward, turn)
         )
         if self.micro_batches is not None:
             return self.micro_batches / (round_trip + (self.micro_batches - 1) * longest)
@@ -657,7 +663,7 @@ class Pipeline(NodeProtocol):
                 stage._costs_with_optimizer(environment.costs.optimizer_share)
                 for stage in pipeline._of_stages(environment.costs)
             ],
-            two_streams=pipeline._two_streams,
+            two_streams=pipeline.has_two_streams,
             batches_per_flush=pipeline.micro_batches or _NEVER,
             is_ordered=not pipeline._dfa,
             most_in_flight=pipeline._limits(len(environment.costs.stages)),

@@ -38,7 +38,7 @@ def star_links(
     """Return the uplinks from each client to its entry of ``servers``, followed by the downlinks.
 
     The n workers are followed by the servers, of which the global one has the rank n. Each server
-    has the network location of its entry of ``host_workers``. ``sizes`` holds the bytes of an
+    is at the site of its entry of ``host_workers``. ``sizes`` holds the bytes of an
     upload and of a reply.
     """
     n = environment.topology.n
@@ -50,6 +50,12 @@ def star_links(
     host_of_node = np.concatenate([np.arange(n), host_workers])
     worker_sites = link_model.site_of(np.arange(n)).tolist()
     nic_bytes_per_s = cluster.server_nic_bytes_per_s
+    if nic_bytes_per_s is None:
+        # A server gets the fastest NIC at its site, and a regional one only looks at its clients.
+        for server, host in enumerate(host_workers, n):
+            workers = np.arange(n) if server == n else np.array(clients)[np.equal(servers, server)]
+            is_at_site = link_model.site_of(workers) == worker_sites[host]
+            host_of_node[server] = link_model.fastest_first(workers[is_at_site])[0]
     if server_site not in worker_sites:
         # No worker is there, so an imaginary worker n hosts the server.
         if (

@@ -414,11 +414,14 @@ class TimeShares:
         step: The cost of the workers' gradients.
         gradients_per_s: The gradients of all workers together.
         of_workers: The share of each worker's time that its gradients take, shape ``(workers,)``.
+        unforced: The same samples per second in the micro-batches that free links would allow, if
+            slow links force a pipeline to use less efficient ones.
     """
 
     step: WorkerStep
     gradients_per_s: float
     of_workers: np.ndarray
+    unforced: TimeShares | None = None
 
     @classmethod
     def at_rates(cls, environments: Sequence[Environment], rates: np.ndarray) -> TimeShares:
@@ -449,6 +452,8 @@ class TimeShares:
     @property
     def overhead(self) -> float:
         """The share that the same gradients would not need on free links without any waiting."""
+        if self.unforced is not None:
+            return self.unforced.overhead
         return max(1 - self._weights(self.step.on_free_links).sum().item(), 0.0)
 
     def by_cause(self) -> dict[str, float]:
@@ -456,6 +461,10 @@ class TimeShares:
 
         A slower layout counts as "between nodes" or "between workers", by the links that force it.
         """
+        if self.unforced is not None:
+            shares = self.unforced.by_cause()
+            shares["between workers"] += self.busy - self.unforced.busy
+            return shares
         step = self.step
         shares = self.parts_of(step.on_free_links)
         on_free_links = sum(shares.values()) - shares["between nodes"]

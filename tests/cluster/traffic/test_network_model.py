@@ -558,7 +558,7 @@ def test_bounded_queues_raise_no_alarm(name):
 
 
 def test_clients_that_pile_up_at_a_server_raise_no_alarm():
-    cluster = Cluster(Exponential(100.0), Links(down_bytes_per_s=(150.0, *[1e9] * 299)))
+    cluster = Cluster(Exponential(100.0), Links(down_bytes_per_s=150.0))
     with warnings.catch_warnings(action="error"):
         trace = timeline(
             Server(), named("ring", n=300), cluster, 50.0, patterns=("gradient",), **SIZES

@@ -434,7 +434,6 @@ def test_a_slow_link_sets_the_rate():
             {"window": 10**30},
             raises_invalid("protocol.window", got=1000000000000000000000000000000),
         ),
-        ({"forward": None}, raises_invalid("protocol.forward", got=None)),
         ({"schedule": "petro"}, raises_invalid("protocol.schedule")),
         ({"schedule": "1f1b", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
         (
