@@ -364,8 +364,9 @@ def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: np.dtype) -
 def other_states() -> InvalidInput:
     """Return the error for a checkpoint whose states have the wrong shapes or dtypes."""
     message = (
-        "The checkpoint belongs to another run, because its states have other shapes or dtypes "
-        "than this run needs. Use a checkpoint of this run, or start a new run."
+        "The checkpoint belongs to another run or another version of decentral, because its states "
+        "have other shapes or dtypes than this run needs. Use a checkpoint of this run with the "
+        "version that wrote it, or start a new run."
     )
     return Conflict("checkpoint", message)
 

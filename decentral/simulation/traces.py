@@ -161,6 +161,7 @@ def _events_of(setup: Setup) -> Trace | Stream:
     if (
         is_long
         and setup.may_stream
+        and setup.executor == "batched"
         and not budget
         and can_stream(setup.known_protocol, setup.record, environment)
     ):

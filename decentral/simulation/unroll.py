@@ -124,6 +124,9 @@ class Unroll:
     """
 
     def __init__(self, simulation: Simulation) -> None:
+        setup = simulation.setup.preferring("batched")
+        if setup.executor != simulation.setup.executor:
+            simulation = Simulation(setup)
         if not isinstance(simulation.executor, BatchedExecutor):
             message = (
                 "A run with the sequential executor cannot be differentiated. Prepare it "

@@ -234,7 +234,12 @@ def test_states_that_do_not_fit_on_the_device_stay_on_the_host(algorithm, protoc
     }
     run = prepare(*arguments, **options, devices=Devices(1, memory_gib=20 * copy_bytes / 2**30))
     limited = run_to_end(run)
-    assert_same(limited, simulate(*arguments, **options))
+    # With any memory limit, a gradient is compiled apart from its update, which XLA may round
+    # differently. Offloading itself changes no bit.
+    roomy = simulate(*arguments, **options, devices=Devices(1, memory_gib=1.0))
+    assert "fetched_from_host_bytes" not in roomy.info
+    assert_same(limited, roomy)
+    assert_same(limited, simulate(*arguments, **options), tolerance=1e-12)
     assert run.executor.interpreter.store.peak_device_bytes <= 20 * copy_bytes
     assert (
         0

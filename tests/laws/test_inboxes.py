@@ -1,0 +1,71 @@
+"""An inbox holds the same messages in both executors, however the workers are numbered."""
+
+import dataclasses
+
+import jax
+import jax.numpy as jnp
+import networkx as nx
+import numpy as np
+import pytest
+
+import decentral
+
+pytestmark = pytest.mark.slow
+N = 12
+METHODS = ("dgd", "rfast")
+ONCE = decentral.Record(count=1)
+
+
+@decentral.pytree
+class ReadsEverything(decentral.algorithm.WithInbox):
+    """A method that reads the ages, the ports without neighbors, and messages that it replaces."""
+
+    def step(self, x, gradient, inbox):
+        equal = jnp.ones_like(inbox.weights) / (1 + len(inbox.weights))
+        clipped = dataclasses.replace(inbox, messages=jnp.clip(inbox.messages, -1, 1))
+        points = [inbox.mix(weights=equal * 0.8**inbox.ages), inbox.messages.max(0), clipped.mix()]
+        return sum(points) / 3 - 0.05 * gradient
+
+    def metrics(self, state):
+        return {"oldest": state.ages.max()}
+
+
+def graph_with_hubs(draw):
+    graph = nx.barabasi_albert_graph(N, 1, seed=draw.stream("graph"))
+    graph.add_edges_from((0, worker) for worker in range(1, N - 2))
+    return graph
+
+
+@pytest.mark.parametrize("in_rounds", [False, True])
+@pytest.mark.parametrize("is_built_in", [True, False])
+@pytest.mark.law(METHODS)
+def test_both_executors_keep_the_same_messages(draw, is_built_in, in_rounds):
+    rng = np.random.default_rng(draw.seed)
+    problem = decentral.problem.Quadratic.of(rng.uniform(0.3, 1, (N, 3)), rng.normal(size=(N, 3)))
+    protocols = [None, decentral.Mailbox(2.0), decentral.Mailbox(0.5, peer="all", reply=True)]
+    if in_rounds:
+        protocols = [decentral.Rounds(), decentral.Rounds(overlap=True)]
+    algorithm = {"kind": draw.method, "optimizer": 0.05} if is_built_in else ReadsEverything()
+    arguments = problem, graph_with_hubs(draw), algorithm, draw.choice("protocol", protocols)
+    outages = ((0, 8.0, 14.0), (draw.choice("absent", range(1, N)), 20.0, 27.0))
+    cluster = decentral.Cluster(
+        {"kind": "exponential", "mean_s": 1.0},
+        {"latency_s": 1.5, "jitter": "exponential"},
+        faults={"loss": 0.2, "down": outages, "on_return": "reset"},
+    )
+    options = {"cluster": cluster, "stop": 60.0, "seeds": 3, "initial": rng.normal(size=(N, 3))}
+    batched, sequential = (
+        decentral.simulate(*arguments, **options, record=ONCE, executor=executor)
+        for executor in ("batched", "sequential")
+    )
+    assert batched.trace.counts["reset"]
+
+    def observed(result):
+        final = result.final
+        return final.own, final.messages, final.ages, sum(final.clock), dict(result.metrics)
+
+    jax.tree.map(
+        lambda ours, expected: np.testing.assert_allclose(ours, expected, rtol=0, atol=1e-10),
+        observed(sequential),
+        observed(batched),
+    )
