@@ -12,7 +12,6 @@ from decentral.algorithm.base import State, WithOptimizer
 from decentral.algorithm.inbox import (
     Inbox,
     WithInbox,
-    warn_of_lost_workers,
     warn_of_unequal_weights,
 )
 from decentral.errors import Conflict
@@ -76,5 +75,4 @@ class DGD(WithInbox, WithOptimizer):
                 )
                 raise Conflict("algorithm.mixing", message)
             warn_of_unequal_weights(self, matrices[0])
-        warn_of_lost_workers(self, environment)
         return matrices

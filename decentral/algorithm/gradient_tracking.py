@@ -92,6 +92,7 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
     """
 
     _supports_rescale: ClassVar[bool] = False
+    _tracks_gradients: ClassVar[bool] = True
     local_steps: int = 1
     is_directed: bool | None = None
     is_pairwise: bool | None = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import ClassVar, NamedTuple, Self
 
 import jax
@@ -12,7 +11,7 @@ import scipy.sparse as sp
 from decentral._internal.pytrees import PyTree, pytree
 from decentral.algorithm.base import WithOptimizer
 from decentral.algorithm.gradient_tracking import warn_of_untracked_decay
-from decentral.algorithm.inbox import Inbox, WithInbox, in_neighbor_weights, warn_of_lost_workers
+from decentral.algorithm.inbox import Inbox, WithInbox, in_neighbor_weights
 from decentral.errors import Conflict
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment
@@ -76,11 +75,15 @@ class RFAST(WithInbox, WithOptimizer):
         was available to us, so the equations and the first step are not checked against the paper.
 
         Tian, Sun, Scutari: Achieving linear convergence in distributed asynchronous multiagent
-        optimization, IEEE TAC 2020. With exact gradients, the iterates equal those of our
-        independent implementation of this paper's ASY-SONATA.
+        optimization, IEEE TAC 2020. On the same events, the authors' code of this paper's
+        ASY-SONATA reaches the same error after about 6,000 updates, and both diverge at the same
+        step size. The iterates differ, because this class updates the tracker before it descends,
+        and its first step is shorter by the factor :math:`A_{ii}`. Early errors differ by up
+        to 12%.
     """
 
     _supports_rescale: ClassVar[bool] = False
+    _tracks_gradients: ClassVar[bool] = True
 
     def start(self, params: PyTree) -> RFASTState:
         zeros = jax.tree.map(jnp.zeros_like, params)
@@ -100,7 +103,7 @@ class RFAST(WithInbox, WithOptimizer):
         own_weight = inbox.own_weight["trackers"]
         kept = jax.tree.map(lambda z: own_weight.astype(z.dtype) * z, tracker)
         descended, optimizer = without_decay.descend(state.x, kept, state.optimizer)
-        x, _ = dataclasses.replace(inbox, own=(descended, running_sum)).mix("models")
+        x, _ = inbox.mix("models", own=(descended, running_sum))
         return RFASTState(x, descended, running_sum, optimizer)
 
     def model(self, state: RFASTState, inbox: Inbox) -> PyTree:
@@ -128,7 +131,6 @@ class RFAST(WithInbox, WithOptimizer):
                 "all these properties can serve as both."
             )
             raise Conflict("algorithm.mixing", message)
-        warn_of_lost_workers(self, environment)
         return models, trackers
 
     def _directed_matrices(self, topology: DirectedTopology) -> tuple[sp.csr_matrix, ...]:

@@ -20,9 +20,15 @@ from typing import NamedTuple
 import numpy as np
 import scipy
 
+from decentral._internal.units import format_number
 from decentral.analysis.events import where
 from decentral.analysis.link_load import bytes_of_events, expected_traffic_table, traffic_routes
-from decentral.analysis.network_notes import as_sentence, bottleneck_notes, slow_collective_notes
+from decentral.analysis.network_notes import (
+    as_sentence,
+    bottleneck_notes,
+    skipped_message_notes,
+    slow_collective_notes,
+)
 from decentral.cluster import Faults
 from decentral.cluster.compute import ComputeModel
 from decentral.cluster.limits import LONGEST_NS
@@ -196,6 +202,8 @@ def measure(
     needs_routes = cluster.links.n_sites > 1 or cluster.prices.traffic_gb is not None
     routes = traffic_routes(trace, protocol, environment) if needs_routes else None
     sent_bytes = float(weights @ bytes_of_events(trace, protocol, environment))
+    for note in skipped_message_notes(protocol, environment, simulation.horizon_s):
+        notes.append(f"{as_sentence(note)} A worker sends {format_number(sent_bytes, 'bytes')}/s.")
     network_notes = ()
     if cluster.hardware and sent_bytes:  # Only the tables of real devices show these notes.
         table, traffic = expected_traffic_table(trace, protocol, environment)
@@ -590,7 +598,8 @@ def _overload(protocol: Protocol, environment: Environment, seed: int, horizon_s
         or environment.costs.stages
     ):
         return 0.0
-    if environment.exchanges_overlap is False:  # With one exchange at a time, no queue grows.
+    # With one exchange or one message at a time, no queue grows.
+    if environment.exchanges_overlap is False or setting_of(protocol, "skip_busy"):
         return 0.0
     # A trace lacks the receivers of queued messages, so the counts come from the simulator's links.
     simulator = Simulator(protocol, environment, seed, horizon_s)

@@ -17,6 +17,7 @@ from decentral.protocol import (
     NodeProtocol,
     StopAtTime,
 )
+from decentral.protocol.base import setting_of
 from decentral.simulation.setup import Setup
 from decentral.simulation.shapes import flows
 from decentral.trace.ops import has_collectives
@@ -31,6 +32,9 @@ def check_setup(run: Setup) -> None:
             "full_gradient_every in an algorithm's requirements."
         )
         raise Conflict("algorithm", f"{message} Use the simulator.")
+    if setting_of(run.known_protocol, "skip_busy"):
+        message = "A live worker cannot tell whether a link is busy. Remove this setting."
+        raise Conflict("protocol.skip_busy", message, True)
     if run_unit(run.algorithms[0]):
         message = (
             "A live worker does not know the progress of the run. Use the unit 'updates', "

@@ -7,16 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import optax.contrib
 
 from decentral.algorithm import Algorithm, DiLoCo
-from decentral.algorithm.base import optimizers_of, settings_of
+from decentral.algorithm.base import has_inbox, optimizers_of, settings_of
 from decentral.model.base import Model
 from decentral.model.evaluation import LONG_BATCHES, LONG_FLOPS, PASSES_PER_GRADIENT
-from decentral.model.state import ModelStateRule
+from decentral.model.state import ModelStateRule, averaging_weights
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
+from decentral.simulation.diagnostics.before_events import broadcasts
 from decentral.trace.ops import RECEIVE, SEND, SEND_TO
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
@@ -74,19 +76,25 @@ def unexpected_training(ending: Ending) -> Iterator[str]:
     """Find ways in which a run treated a model differently than an ordinary training loop would."""
     problem: Any = ending.setup.problems[0]
     rule = problem.state_rule()
-    yield from _statistics_warnings(problem.model, rule, ending.trace, ending.run.layout.elements)
+    yield from _statistics_warnings(problem.model, rule, ending)
     yield from _optimizer_warnings(problem.model, ending.setup.algorithms[0])
 
 
-def _statistics_warnings(
-    model: Model, rule: ModelStateRule, events: Trace | Stream, elements: Mapping[str, Any]
-) -> list[str]:
+def _statistics_warnings(model: Model, rule: ModelStateRule, ending: Ending) -> list[str]:
     messages = []
+    setup = ending.setup
     leaves = jax.tree.leaves(model.initial_state())
     statistics = [
         index for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.floating)
     ]
-    pace = _pace_of_statistics(events) if any(map(rule.shares, statistics)) else 1.0
+    are_sent = any(map(rule.shares, statistics))
+    if are_sent and broadcasts(setup) and not has_inbox(setup.algorithms[0]):
+        messages.append(
+            "each message of a broadcast moves the running statistics half-way to its sender's, so "
+            "they follow the neighbor that arrives last. Give the problem model_state='local', "
+            "send to one neighbor at a time, or use a method with an inbox, such as DGD."
+        )
+    pace = _pace_of_statistics(ending.trace, setup) if are_sent else 1.0
     if pace < _LEAST_PACE:
         messages.append(
             f"running statistics advanced at about {pace:.0%} of their normal pace, because "
@@ -94,7 +102,8 @@ def _statistics_warnings(
             "the problem model_state='local'."
         )
     if statistics and any(
-        isinstance(node, optax.contrib.ScheduleFreeState) for node in nodes_of(dict(elements))
+        isinstance(node, optax.contrib.ScheduleFreeState)
+        for node in nodes_of(dict(ending.run.layout.elements))
     ):
         messages.append(
             "a schedule-free optimizer is evaluated at other parameters than those at which the "
@@ -136,19 +145,24 @@ def _optimizer_warnings(model: Model, algorithm: Algorithm) -> list[str]:
     return messages
 
 
-def _pace_of_statistics(events: Trace | Stream) -> float:
+def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
     """Return the factor by which delayed one-sided messages slow the updates of running statistics.
 
     Each worker counts its forward passes, and averages this count with every one that it receives.
     ``stale`` uses the sender's count when the message left, and ``fresh`` its count when the
-    message arrives.
+    message arrives. An inbox keeps both counts of each neighbor, and mixes them before a pass.
     """
     if RECEIVE not in events.ops:
         return 1.0
     # The first events suffice for an estimate.
     trace = events if isinstance(events, Trace) else next(events.windows()).trace
-    stale = [0.0] * trace.total_workers
-    fresh = [0.0] * trace.total_workers
+    counts = np.zeros((trace.total_workers, 2))  # The columns are `stale` and `fresh`.
+    weights = neighbors = heard = None
+    if has_inbox(setup.algorithms[0]):
+        algorithms: Any = setup.algorithms
+        weights = np.concatenate([averaging_weights(a.port_weights.values) for a in algorithms])
+        neighbors = np.concatenate([each.neighbors for each in setup.known_environments])
+        heard = np.zeros((*neighbors.shape, 2))
     in_flight: dict[tuple[int, int], tuple[int, float]] = {}
     examined = slice(_EXAMINED_EVENTS)
     for code, operands in zip(
@@ -159,15 +173,20 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
         # Each seed numbers its own messages.
         message_key = (worker // trace.n_workers, operands[1])
         if op.name in (SEND.name, SEND_TO.name):
-            in_flight[message_key] = (worker, stale[worker])
+            in_flight[message_key] = (worker, counts[worker, 0])
         elif op.name == RECEIVE.name and message_key in in_flight:
             sender, sent_count = in_flight.pop(message_key)
-            stale[worker] = (stale[worker] + sent_count) / 2
-            fresh[worker] = (fresh[worker] + fresh[sender]) / 2
+            arrived = sent_count, counts[sender, 1]
+            if heard is None:
+                counts[worker] = (counts[worker] + arrived) / 2
+            else:
+                heard[worker, neighbors[worker] == sender % trace.n_workers] = arrived
         elif op.gradients and not op.is_group:
-            stale[worker] += 1
-            fresh[worker] += 1
-    return sum(stale) / sum(fresh) if any(fresh) else 1.0
+            if heard is not None:
+                counts[worker] += weights[worker] @ (heard[worker] - counts[worker])
+            counts[worker] += 1
+    stale, fresh = counts.sum(0)
+    return stale / fresh if fresh else 1.0
 
 
 def _stepped_without_gradient(groups: TorchGroups, model: Model) -> set[str]:

@@ -89,6 +89,8 @@ class TrainingState(NamedTuple):
             None without a server.
         at_average: The ``model_state`` after the last average, which belongs to the algorithm's
             global model, or None if it has no such model.
+        heard: For an asynchronous method with an inbox, an ``InboxState`` with the averaged arrays
+            after the latest forward passes of the worker and its neighbors. Otherwise it is None.
     """
 
     algorithm: Any
@@ -96,6 +98,7 @@ class TrainingState(NamedTuple):
     log: BatchLog
     synchronized: list | None = None
     at_average: ForEvaluation | None = None
+    heard: Any = None
 
 
 class StateMessage(NamedTuple):
@@ -103,10 +106,11 @@ class StateMessage(NamedTuple):
 
     ``model_state`` lists the floating-point arrays of that state, such as BatchNorm statistics. It
     is empty if the run does not average them. Only a message to a server has a ``progress``.
+    For an inbox without rounds, ``model_state`` is a message of ``TrainingState.heard`` instead.
     """
 
     payload: PyTree
-    model_state: list
+    model_state: Any
     progress: Any = None
 
 

@@ -231,7 +231,11 @@ def test_a_slow_link_between_two_sites_carries_the_gradient_once(links, devices)
     assert 1 <= price("sgd", cluster).step_s / (gradient_bytes / 1e7) < 1.1
 
 
-@pytest.mark.law(ON_CLUSTERS - PIPELINES, count=2, kept=[("sgd", 0), ("a2cid2", 0), ("acco", 0)])
+@pytest.mark.law(
+    ON_CLUSTERS - PIPELINES,
+    count=2,
+    kept=[(name, 0) for name in ("sgd", "a2cid2", "acco", "dgd", "rfast")],
+)
 def test_a_long_run_has_the_throughput_of_its_price(draw):
     method = draw.method
     cluster = draw_machines(draw)
@@ -239,11 +243,13 @@ def test_a_long_run_has_the_throughput_of_its_price(draw):
     if method in ("sgd", "acco", "diloco", "a2cid2", "dpsgd"):
         settings = draw.some(0.4, cuts=[{"stages": 2, "compressor": "int8"}])
     estimate = price(method, cluster, **settings)
-    if any("queue without bound" in note for note in estimate.notes):
-        # The price says that a run has no steady state here, because senders never wait.
-        assert method in WITH_INBOX
-        cluster["links"] = links_of("uniform", estimate.workers, 1e-4, 1e13)
+    assert not any("queue without bound" in note for note in estimate.notes)
+    if method in WITH_INBOX:  # These links are slow enough to make the workers skip messages.
+        cluster["links"] = links_of(
+            draw.choice("slow", ["uniform", "table"]), estimate.workers, 1e-3, 1e7
+        )
         estimate = price(method, cluster)
+        assert any("left out" in note for note in estimate.notes)
     if method in WITH_OPTIMIZER:
         settings["optimizer"] = 1e-4
     elif method in having("learning_rate"):

@@ -69,3 +69,67 @@ def test_both_executors_keep_the_same_messages(draw, is_built_in, in_rounds):
         observed(sequential),
         observed(batched),
     )
+
+
+def with_running_mean(values):
+    """Return a problem whose running mean follows one constant value per worker."""
+
+    def loss(params, state, batch, key):
+        return (params**2).sum(), {"mean": 0.9 * state["mean"] + 0.1 * batch["x"].mean()}
+
+    return decentral.Problem.from_loss(
+        loss,
+        np.ones(2),
+        {"x": np.repeat(values[:, None, None], 4, axis=1)},
+        state={"mean": np.zeros(())},
+        evaluate=lambda params, state, batch: (params**2).sum(),
+        batch_size=2,
+    )
+
+
+def running_means(result):
+    return np.array([result.model_state(worker=worker)["mean"] for worker in range(N)])
+
+
+@pytest.mark.law(METHODS)
+def test_running_statistics_do_not_depend_on_the_numbers_of_the_workers(draw):
+    rng = np.random.default_rng(draw.seed)
+    graph = graph_with_hubs(draw)
+    # Equal latencies make messages arrive together, and then in the order of their senders.
+    latencies_s = {edge: rng.choice([0.01, 0.3, 1.7]) for edge in graph.edges}
+    nx.set_edge_attributes(graph, latencies_s, "latency_s")
+    values = rng.normal(size=N)
+    order = rng.permutation(N)
+    renumbered = nx.relabel_nodes(graph, {int(old): new for new, old in enumerate(order)})
+    method = {"kind": draw.method, "optimizer": 0.05}
+
+    def means(graph, values, stop, **options):
+        problem = with_running_mean(values)
+        result = decentral.simulate(problem, graph, method, stop=stop, record=ONCE, **options)
+        return running_means(result)
+
+    expected = means(graph, values, 20.5)[order]
+    for executor in ("batched", "sequential"):
+        ours = means(renumbered, values[order], 20.5, executor=executor)
+        np.testing.assert_allclose(ours, expected, rtol=0, atol=1e-10)
+    assert means(graph, values, 500.5).mean() == pytest.approx(values.mean(), abs=1e-8)
+
+
+def test_statistics_survive_faults_in_both_executors_and_other_broadcasts_warn():
+    graph = nx.star_graph(N - 1)
+    problem = with_running_mean(np.arange(float(N)))
+    cluster = decentral.Cluster(
+        {"kind": "exponential", "mean_s": 1.0},
+        {"latency_s": 1.5, "jitter": "exponential"},
+        faults={"loss": 0.2, "down": ((0, 8.0, 14.0),), "on_return": "reset"},
+    )
+    options = {"cluster": cluster, "stop": 30.0, "record": ONCE}
+    for protocol in (None, decentral.Rounds()):
+        batched, sequential = (
+            decentral.simulate(problem, graph, decentral.DGD(0.05), protocol, **options, executor=e)
+            for e in ("batched", "sequential")
+        )
+        np.testing.assert_allclose(running_means(sequential), running_means(batched), atol=1e-10)
+    for method in (decentral.Gossip(0.05), decentral.SGP(0.05)):
+        result = decentral.simulate(problem, graph, method, decentral.Mailbox(peer="all"), stop=5.0)
+        assert any("arrives last" in warning for warning in result.warnings)

@@ -520,11 +520,14 @@ class Transport:
         rows = list(self._stateful)
         links = self._stateful.values()
         sent[rows] = [link.transmissions for link in links]
-        queued[rows] = [
-            self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
-            for link in links
-        ]
+        queued[rows] = [self.queue_length(link, now_ns) for link in links]
         return sent, queued
+
+    def queue_length(self, link: Link, now_ns: int) -> int:
+        """Return the number of messages that a link has not transmitted completely."""
+        return (
+            self.sharing.queue_length(link.row) if link.can_contend else link.queue_length(now_ns)
+        )
 
 
 def finish_times_ns(

@@ -221,6 +221,7 @@ class NodeProtocol(ClusterProtocol):
     runs_live: ClassVar[bool] = True
     keeps_order: ClassVar[bool] = False
     Worker: ClassVar[type[Node]]
+    _saturation_advice: ClassVar[str] = ""
 
     def __init_subclass__(cls) -> None:
         has_built_in_nodes = cls.nodes.__module__.startswith("decentral.")
@@ -407,7 +408,8 @@ class NodeProtocol(ClusterProtocol):
         if is_spent and simulator.has_pending_work:
             raise RoundIncomplete
         diagnosis = None if is_spent else self.diagnose(simulator)
-        warnings = [diagnosis, simulator.saturation.warning()]
+        saturation = simulator.saturation.warning()
+        warnings = [diagnosis, saturation, saturation and self._saturation_advice]
         if self.has_independent_clients:
             warnings.append(simulator.lockstep.warning(simulator.last_activity_ns))
         return " ".join(filter(None, warnings)) or None

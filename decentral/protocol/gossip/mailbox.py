@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import ClassVar, Literal, get_args
 
 import numpy as np
@@ -13,6 +15,7 @@ import numpy as np
 from decentral.cluster import Cluster, Purpose
 from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords, suggest
 from decentral.protocol.base import Environment, Requirements, StepCosts
+from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.engine.context import Context, Message
 from decentral.protocol.engine.node import Node, NodeProtocol, accumulated
 from decentral.protocol.optical_requests import gradient_rate
@@ -21,6 +24,8 @@ from decentral.topology.directed import arcs_of
 
 PeerChoice = Literal["random", "cyclic", "all"]
 PEERS = get_args(PeerChoice)
+_COUNTED_TIME_UNITS = 200
+"""The length of the beginning of a run in which skipped messages are counted."""
 
 
 class MailboxWorker(Node):
@@ -33,6 +38,7 @@ class MailboxWorker(Node):
         self.receivers = len(ctx.neighbors) if self.protocol.peer == "all" else 1
         self.gradients = 0
         self.peers = self._peers()
+        self.skipped: Counter[int] = Counter()  # The messages that were left out, by receiver.
 
     def _peers(self) -> Iterator[int]:
         neighbors = self.ctx.neighbors
@@ -51,7 +57,7 @@ class MailboxWorker(Node):
 
     def _push(self, due: int) -> None:
         if due and self.ctx.is_up:
-            self.ctx.send(next(self.peers), self.tag)
+            self._send(next(self.peers), self.tag)
             if due > 1:
                 # Over an instant link, the reply to this message arrives before the next
                 # one is computed.
@@ -62,8 +68,17 @@ class MailboxWorker(Node):
     def on_message(self, message: Message) -> None:
         """Send any requested reply from the present model, and then apply the message."""
         if message.tag == "request":
-            self.ctx.send(message.sender)
+            self._send(message.sender)
         self.ctx.apply(message)
+
+    def _send(self, peer: int, tag: str | None = None) -> None:
+        ctx = self.ctx
+        if self.protocol.skip_busy and ctx.shared.transport.queue_length(
+            ctx.link(peer), ctx.now_ns
+        ):
+            self.skipped[peer] += 1
+        else:
+            ctx.send(peer, tag)
 
 
 @checks_keywords
@@ -84,7 +99,7 @@ class Mailbox(NodeProtocol):
     *Network.* Each link transmits its messages in order, and links that use the same network
     interface (NIC) share its bandwidth with max-min fairness. Senders never wait, so a link or NIC
     can be offered more traffic than it can carry. A warning is issued if a queue of
-    messages keeps growing.
+    messages keeps growing, which ``skip_busy`` prevents.
 
     *Faults.* A crash loses the gradient in progress, but not the messages in flight. A message is
     dropped if the link loses it or its receiver is down, except that push-sum returns it to the
@@ -98,6 +113,9 @@ class Mailbox(NodeProtocol):
             out-neighbors in turn. ``"all"`` is a broadcast, which sends one message to
             each out-neighbor.
         reply: Whether the receiver replies. None leaves the choice to the algorithm.
+        skip_busy: Whether to leave out a message while its link still transmits an earlier one.
+            Such a message is not computed, and counts no bytes. Methods with an inbox have this
+            setting in their default protocol. Live runs do not support it.
 
     Raises:
         InvalidInput: An argument is out of range or has the wrong type.
@@ -110,9 +128,13 @@ class Mailbox(NodeProtocol):
 
     gossips_asynchronously: ClassVar = True
     Worker: ClassVar = MailboxWorker
+    _saturation_advice: ClassVar = (
+        "To leave out messages while their link is busy, set protocol.skip_busy = true."
+    )
     messages_per_gradient: float = 1.0
     peer: PeerChoice = "random"
     reply: bool | None = None
+    skip_busy: bool = False
 
     def __post_init__(self) -> None:
         name = "protocol.messages_per_gradient"
@@ -126,6 +148,8 @@ class Mailbox(NodeProtocol):
             )
         if self.reply is not None and not isinstance(self.reply, bool):
             raise InvalidInput("protocol.reply", self.reply, "true, false or None")
+        if not isinstance(self.skip_busy, bool):
+            raise InvalidInput("protocol.skip_busy", self.skip_busy, "true or false")
 
     def replies(self, requirements: Requirements) -> bool:
         """Return whether the receiver of a message replies with its own message.
@@ -190,6 +214,25 @@ class Mailbox(NodeProtocol):
     def _messages(self, topology: Topology | DirectedTopology, requirements: Requirements) -> float:
         receivers = len(arcs_of(topology)) / topology.n if self.peer == "all" else 1
         return self.messages_per_gradient * receivers * (1 + self.replies(requirements))
+
+    def most_skipped(self, environment: Environment, horizon_s: float) -> tuple[float, int, int]:
+        """Return the largest share of skipped messages on a link, and its sender and receiver.
+
+        A trace has no skipped messages, so the beginning of the run is simulated again.
+        """
+        worst = 0.0, 0, 0
+        seed = environment.seed
+        if not self.skip_busy or not self.links(environment, seed).transmission_ns.any():
+            return worst
+        horizon_s = min(horizon_s, _COUNTED_TIME_UNITS * environment.time_unit_s)
+        simulator = self._simulator(environment, seed, horizon_s)
+        for _ in simulator.run(PIECE_EVENTS):
+            pass
+        for sender, worker in simulator.nodes.items():
+            for receiver, skipped in getattr(worker, "skipped", {}).items():
+                share = skipped / (skipped + worker.ctx.link(receiver).transmissions)
+                worst = max(worst, (share, sender, receiver), key=itemgetter(0))
+        return worst
 
     @property
     def may_wait(self) -> bool:
