@@ -87,16 +87,27 @@ def write_line(line: str) -> None:
 def explained_wait(text: str) -> Iterator[None]:
     """Print what a block is doing if it lasts more than ``DELAY_S``.
 
-    The line appears only where a progress bar would appear by default.
+    The line appears only where a progress bar would appear by default, and once per public call.
     """
-    timer = threading.Timer(DELAY_S, write_line, [text])
-    if _is_interactive() and _may_print() and not _is_quiet.get():
+    printed = _printed_explanations()
+
+    def explain() -> None:
+        printed.add(text)
+        write_line(text)
+
+    timer = threading.Timer(DELAY_S, explain)
+    if text not in printed and _is_interactive() and _may_print() and not _is_quiet.get():
         timer.start()
     try:
         with quiet():
             yield
     finally:
         timer.cancel()
+
+
+@cached_per_call
+def _printed_explanations() -> set[str]:
+    return set()
 
 
 @contextlib.contextmanager

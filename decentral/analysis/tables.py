@@ -18,7 +18,7 @@ import shutil
 import textwrap
 from collections.abc import Mapping, Sequence
 from html import escape
-from typing import Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from decentral._internal.metrics import is_percentage, metric_name
 from decentral._internal.units import Unit, unit_for
@@ -398,6 +398,13 @@ def format_value(value: Value) -> str:
     if value is None or isinstance(value, str):
         return printable(value or "", kept="")
     return format_interval(value)
+
+
+class TableText(str):
+    """The text of a table, which a notebook displays as ``print`` would."""
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        printer.text(str(self))
 
 
 def text_width() -> int:

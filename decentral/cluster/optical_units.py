@@ -16,6 +16,7 @@ import numpy as np
 from decentral._internal.config.kinds import function_of
 from decentral.cluster.devices import FrameRate, OpticalDevice, optical_unit
 from decentral.cluster.links import TableLinks, check_rate
+from decentral.cluster.quantities import convert_fields
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 MOST_UNITS = 2**20
@@ -68,6 +69,7 @@ class OpticalUnitNode:
                 self.device,
                 "a string that names an optical processing unit in decentral.cluster.OPTICAL_UNITS",
             )
+        convert_fields("cluster.optical_units", self)
         device = optical_unit(self.device)
         rate = self.bandwidth_bytes_per_s
         serves = sorted(

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import abc
 import hashlib
+import itertools
 import mmap
 import os
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -36,6 +37,8 @@ SCANNED_BYTES = 2**28
 
 Other data sets are only sampled.
 """
+SMALL_COLUMNS_BYTES = 2**25
+"""The total size in bytes of the columns of larger data that are still hashed completely."""
 SPACED_SAMPLES = 64
 """The evenly spaced samples that are checked and hashed if a data set is not read whole."""
 PREFETCHED_BYTES = 2**26
@@ -110,6 +113,10 @@ class Dataset(abc.ABC):
                 digest.update(leaf.tobytes())
         return digest.hexdigest()
 
+    def _columns(self) -> list[Any]:
+        """Return the arrays that each hold one field of all samples, if they are known."""
+        return []
+
     def require_unchanged(self) -> None:
         """Raise ``InvalidInput`` if the samples are known to have changed."""
         return
@@ -129,6 +136,25 @@ class Dataset(abc.ABC):
         """Read all samples, or some of a large set, so that bad values fail before a run."""
         for _ in self._scan():
             pass
+
+
+def digests_of(datasets: Sequence[Dataset]) -> list[str]:
+    """Return the hashes of data sets, followed by those of the small columns of sampled ones.
+
+    A change of a few labels is then noticed, although the images beside them are only sampled.
+    """
+    columns = [
+        column
+        for dataset in datasets
+        if dataset.has_sampled_digest
+        for column in dataset._columns()
+        if isinstance(column, np.ndarray) and not (_is_mapped(column) or column.dtype.hasobject)
+    ]
+    columns.sort(key=lambda column: column.nbytes)
+    fits = np.cumsum([column.nbytes for column in columns]) <= SMALL_COLUMNS_BYTES
+    return [dataset.digest() for dataset in datasets] + [
+        hashlib.sha256(column.tobytes()).hexdigest() for column in itertools.compress(columns, fits)
+    ]
 
 
 def _spaced(size: int, most: int) -> np.ndarray:
@@ -196,6 +222,9 @@ class Arrays(Dataset):
         self.prefetch = _should_prefetch(jax.tree.leaves(columns))
         self._initial_checksum = self._checksum()  # Reading the samples also checks them.
         self.tokens_per_sample = _token_count(self)
+
+    def _columns(self) -> list[Any]:
+        return jax.tree.leaves(self.columns)
 
     def _checksum(self) -> int:
         """Return a quick checksum of the samples that :meth:`digest` covers."""
@@ -271,6 +300,9 @@ class Indexable(Dataset):
     def __len__(self) -> int:
         return len(self.source)
 
+    def _columns(self) -> list[Any]:
+        return self.source.arrays() if isinstance(self.source, _Rows) else []
+
     def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         # The user's augmentations draw from the global generators, so seeding them makes a batch
         # reproducible.
@@ -315,6 +347,14 @@ class _Rows:
 
     def __getitem__(self, index: int) -> PyTree:
         return map_columns(lambda _, column: column[index], self.name, self.columns)
+
+    def arrays(self) -> list[Any]:
+        """Return the columns that are arrays or tensors, without copying them."""
+        columns = jax.tree.leaves(self.columns, is_leaf=lambda node: isinstance(node, list))
+        return [
+            as_column(self.name, column) if hasattr(column, "detach") else column
+            for column in columns
+        ]
 
 
 def holds_columns(data: Any, name: str) -> bool:

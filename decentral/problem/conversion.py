@@ -179,6 +179,51 @@ def as_columns(name: str, data: Any, convert: Callable = as_array) -> PyTree:
     return map_columns(column, name, data)
 
 
+def with_same_column_order(**sets: Any) -> list[Any]:
+    """Return data sets whose DataFrames have their columns in the order of the first data set.
+
+    Only DataFrames in the same field are compared, such as the inputs in ``(inputs, targets)``.
+    Those that have no column name in common are left to be read by position.
+    """
+    orders: dict[tuple, list] = {}
+
+    def aligned(name: str, field: tuple, value: Any) -> Any:
+        if is_a(value, "DataFrame"):
+            own = list(value.columns)
+            first = orders.setdefault(field, own)
+            if own == first or set(own).isdisjoint(first):
+                return value
+            if set(own) == set(first) and len(own) == len(first) == len(set(first)):
+                return value[first]
+            message = (
+                f"One DataFrame has the columns {own}, but another has {first}. Give them the same "
+                "columns, each of them once."
+            )
+            raise Conflict(name, message)
+        # A list has one entry per worker or sample. A long one is judged by its first entry.
+        is_list = isinstance(value, list)
+        if is_list and len(value) > MOST_COLUMNS and not _has_frame(value[0]):
+            return value
+        if not isinstance(value, list | tuple | Mapping):
+            return value
+        entries = dict(value if isinstance(value, Mapping) else enumerate(value))
+        changed = {
+            key: aligned(name, field if is_list else (*field, key), entry)
+            for key, entry in entries.items()
+        }
+        if all(changed[key] is entry for key, entry in entries.items()):
+            return value
+        if isinstance(value, Mapping):
+            return changed
+        return getattr(value, "_make", type(value))(changed.values())
+
+    return [aligned(name, (), data) for name, data in sets.items()]
+
+
+def _has_frame(value: Any) -> bool:
+    return any(is_a(leaf, "DataFrame") for leaf in jax.tree.leaves(value))
+
+
 def listed_by_worker(data: Any) -> Any:
     """Convert the LEAF benchmark's JSON to one data set per user, and pass other data on."""
     if isinstance(data, Mapping) and {"users", "user_data"} <= set(data):

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal.cache import results_about
 from decentral._internal.metrics import is_of_workers
 from decentral.problem.evaluation import with_worker_metrics
 
@@ -76,8 +77,15 @@ def reported_metrics(
         return metrics
     shape = metrics[names[0]].shape
     columns = defaultdict(lambda: np.full(shape, np.nan))
+    inputs = sorted(name for name in measured if name.startswith(HELD_OUT))
     for index in np.ndindex(shape):
-        for name, score in _scores_at(problems[index[0]].derived, measured, names, index).items():
+        problem = problems[index[0]]
+        # Checking, reusing and reporting a result all need its scores, which may be slow to derive.
+        known = results_about(problem)
+        key = _scores_at, *((name, measured[name][index].tobytes()) for name in inputs)
+        if key not in known:
+            known[key] = _scores_at(problem.derived, measured, names, index)
+        for name, score in known[key].items():
             columns[name][index] = score
     # The derived scores follow the measured scores of the average model.
     order = list(metrics)

@@ -36,7 +36,12 @@ from decentral.problem.base import (
     take,
 )
 from decentral.problem.checks import check_dtype
-from decentral.problem.conversion import as_columns, check_single_set, without_users
+from decentral.problem.conversion import (
+    as_columns,
+    check_single_set,
+    with_same_column_order,
+    without_users,
+)
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.problem.roles import check_roles
 from decentral.problem.sampling import SAMPLINGS, Sampling, batch_indices
@@ -593,6 +598,7 @@ def data_fields(
     sampling: Sampling,
 ) -> dict[str, Any]:
     """Validate a problem's data arguments, and return them as fields of ``FiniteSum``."""
+    data, validation, test = with_same_column_order(data=data, validation=validation, test=test)
     shards = stacked_shards(data, dtype)
 
     def held_out(name: str, samples: PyTree) -> PyTree:

@@ -42,9 +42,7 @@ class NoGradients(Conflict):
     """The error for a run that ends before any worker completes a gradient."""
 
 
-@explained_wait(
-    "Simulating the events. The first run after an installation also compiles the simulator."
-)
+@explained_wait("Simulating the events. This takes longer in the first run after an installation.")
 def with_events(
     setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS
 ) -> list[Setup]:

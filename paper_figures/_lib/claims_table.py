@@ -15,6 +15,7 @@ from paper_figures._lib.claims import (
     Claim,
     format_range,
 )
+from paper_figures._lib.stored import agree
 
 TABLE = "docs/claims.md"
 _INTRODUCTION = """\
@@ -51,7 +52,13 @@ def write_table(root: Path, claims: ClaimsByScript, present: Iterable[str]) -> P
     Other scripts keep their recorded rows if they are ``present``, and lose them otherwise.
     """
     table = root / TABLE
-    merged = read_table(root) | dict(claims)
+    merged = read_table(root)
+    for script, new_claims in claims.items():
+        recorded = {(claim.id, claim.statement): claim for claim in merged.get(script, [])}
+        merged[script] = [
+            _recorded_if_equal(claim, recorded.get((claim.id, claim.statement), claim))
+            for claim in new_claims
+        ]
     merged = {script: merged[script] for script in sorted(present) if merged.get(script)}
     entries = {
         script: [claim.as_dict() for claim in script_claims]
@@ -61,6 +68,15 @@ def write_table(root: Path, claims: ClaimsByScript, present: Iterable[str]) -> P
     folders.write_bytes(table.with_suffix(".json"), text.encode())
     folders.write_bytes(table, markdown_table(merged).encode())
     return table
+
+
+def _recorded_if_equal(claim: Claim, recorded: Claim) -> Claim:
+    """Return the recorded claim if the new one differs from it only by rounding."""
+    # A value far below its bounds, such as the error of a converged method, is all rounding.
+    negligible = 1e-6 * max(abs(bound or 0.0) for bound in claim.accepted)
+    has_same_range = tuple(claim.accepted) == tuple(recorded.accepted)
+    is_equal = has_same_range and agree(claim.as_dict(), recorded.as_dict(), negligible)
+    return recorded if is_equal else claim
 
 
 def markdown_table(checked: ClaimsByScript) -> str:

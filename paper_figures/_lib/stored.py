@@ -5,8 +5,9 @@ redrawn in seconds.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,25 @@ from decentral.results.result import RunFolder
 
 TABLES = Path(__file__).resolve().parents[1] / "results"
 """The folder of the tables, with one JSON file per experiment."""
+ROUNDING = 1e-4
+"""The relative difference that rounding errors may accumulate during a run."""
+
+
+def agree(first: Any, second: Any, negligible: float = 0.0) -> bool:
+    """Return whether two JSON values differ only by rounding, or by ``negligible`` amounts.
+
+    Other processors and compiler options round differently, which must not change tracked files.
+    """
+    if isinstance(first, dict) and isinstance(second, dict):
+        keys = first.keys()
+        return keys == second.keys() and all(agree(first[k], second[k], negligible) for k in keys)
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        pairs = zip(first, second, strict=False)
+        return len(first) == len(second) and all(agree(*pair, negligible) for pair in pairs)
+    if isinstance(first, float) and isinstance(second, float):
+        are_unknown = math.isnan(first) and math.isnan(second)
+        return are_unknown or math.isclose(first, second, rel_tol=ROUNDING, abs_tol=negligible)
+    return first == second
 
 
 @dataclass(frozen=True)
@@ -54,7 +74,11 @@ class StoredRun:
         return cls(**folders.read_json(path, "table of results"))
 
     def write(self, path: Path) -> None:
-        """Write the table with one line per field and algorithm."""
+        """Write the table with one line per field and algorithm, unless the file agrees with it."""
+        if path.exists():
+            stored = asdict(StoredRun.read(path))
+            if agree(stored, asdict(self) | {"cpu_s": stored["cpu_s"]}):
+                return
         fields = [
             f' "{name}": {json.dumps(getattr(self, name))},'
             for name in ("spec_hash", "cpu_s", "tuning")

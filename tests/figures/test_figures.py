@@ -39,6 +39,7 @@ from paper_figures._lib.claims import NOT_JUDGED, Claims
 from paper_figures._lib.claims_table import read_table, write_table
 from paper_figures._lib.helpers import all_reduce_trace, curves, final, pipeline_trace, series
 from paper_figures._lib.runs import Experiment
+from paper_figures._lib.stored import StoredRun
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
@@ -381,6 +382,26 @@ def test_the_table_keeps_other_papers_claims_and_drops_those_of_scripts_that_are
     assert table.count("**does not hold**") == 1
     assert "| **agrees in part** |" in table
     assert "a.py" not in write_table(root, {}, [b]).read_text()
+
+
+def test_rounding_changes_no_tracked_file(root):
+    def table(*measurements):
+        claims = Claims("Tiny", origin="paper", source="abstract", tag="read", tier="exact")
+        for number, measured in enumerate(measurements):
+            claims.check("T1", f"value {number}", (None, 1.0), measured)
+        page = write_table(root, {"paper_figures/a.py": claims}, ["paper_figures/a.py"])
+        return page.with_suffix(".json").read_text()
+
+    first = table(0.5, 3e-23, 1.0)
+    assert table(0.5 + 1e-9, 4e-23, 1.0) == first
+    assert "0.501" in table(0.501, 3e-23, 1.0)
+    assert "does not hold" in table(0.5, 3e-23, 1.0 + 1e-9)
+
+    def stored(loss, cpu_s):
+        StoredRun("hash", cpu_s, None, {"sgd": {"loss": [[loss]]}}).write(root / "table.json")
+        return StoredRun.read(root / "table.json").cpu_s
+
+    assert [stored(0.5, 10), stored(0.500001, 11), stored(0.51, 12)] == [10, 10, 12]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Whatever changes in a problem, a stored run is rejected or equals the run of the new problem.
+"""Whatever changes in a problem or an algorithm, a stored run is rejected or equals the new run.
 
 The arguments come from the signatures, and the members from the class ``Problem``. A new one fails
 these tests until it has a second value here, unless its default is a number or a flag.
@@ -7,6 +7,7 @@ these tests until it has a second value here, unless its default is a number or 
 import dataclasses
 import inspect
 import re
+import tempfile
 from pathlib import Path
 
 import jax
@@ -479,3 +480,94 @@ def test_another_member_changes_the_identity_or_not_the_result(place):
         before, after = (with_member(name, value) for value in values)
         if identity(before) == identity(after):
             np.testing.assert_equal(outcome(after), outcome(before), err_msg=name)
+
+
+CHOICE = {}
+"""The version of an algorithm's member. Its code reads this global, so only values can differ."""
+
+
+@decentral.pytree
+class Averaging(decentral.Algorithm):
+    learning_rate: float
+
+    def init(self, params, key):
+        return params + 1
+
+    def update(self, state, gradient, key):
+        return state - self.learning_rate * gradient
+
+    def message(self, state, local, key):
+        return state, state
+
+    def receive(self, state, message, mine, weight):
+        return state + weight * (message - mine) / 2
+
+    def eval_params(self, state):
+        return state
+
+
+def by_version(first, second):
+    return (first, second)[CHOICE["version"]]
+
+
+def with_scaled_result(name):
+    def method(self, *arguments):
+        result = getattr(Averaging, name)(self, *arguments)
+        return jax.tree.map(lambda x: by_version(1, 2) * x, result)
+
+    return method
+
+
+ALGORITHM_MEMBERS = {
+    **{
+        name: with_scaled_result(name)
+        for name in ("init", "update", "message", "receive", "eval_params", "flow", "reduce")
+    },
+    **{name: with_scaled_result(name) for name in ("query_point", "decode", "after_average")},
+    "reads_before_flow": property(lambda self: by_version(False, True)),
+    "oracle": property(lambda self: by_version("gradient", "dual")),
+    "averaging_step": property(lambda self: by_version(0.5, 0.25)),
+    "events_per_update": property(lambda self: by_version(1, 4)),
+    "optimizer_steps": property(lambda self: by_version(1, 4)),
+    "rescale": property(lambda self: by_version("none", "realized_rate")),
+    "step_sizes": property(lambda self: by_version("cluster", "paper")),
+    "conserved": lambda self, state: by_version(1, 2) * self.eval_params(state),
+    "requirements": lambda self, _: decentral.protocol.Requirements(by_version(1.0, 3.0)),
+    "search_space": lambda self, _: by_version({}, {"learning_rate": [0.1]}),
+    "default_protocol": lambda self, *_: by_version(decentral.Poisson(), decentral.Rounds()),
+    "resolve": lambda self, *arguments: Averaging.resolve(
+        dataclasses.replace(self, learning_rate=by_version(0.01, 0.02)), *arguments
+    ),
+    "global_params": lambda self, state: by_version(1, 2) * self.eval_params(state),
+    "model_priority": lambda self, state: by_version(1, -1) * self.eval_params(state)[0],
+    "metrics": lambda self, state: {by_version("first", "second"): 1.0},
+    "recovery_state": lambda self, state: [state] * by_version(1, 2),
+}
+"""A member that has two versions, for each public method and property of an algorithm."""
+ALGORITHM_SETTINGS = {"needs", *(field.name for field in dataclasses.fields(decentral.Algorithm))}
+"""The fields, which are hashed as settings, and the rules for warnings about unused ones."""
+
+
+@pytest.mark.parametrize(
+    "name",
+    [n for n in vars(decentral.Algorithm) if not n.startswith("_") and n not in ALGORITHM_SETTINGS],
+)
+def test_another_member_of_an_algorithm_changes_the_identity_or_not_the_result(name, monkeypatch):
+    assert name in ALGORITHM_MEMBERS, f"Add {name}."
+    method = decentral.pytree(type("Edited", (Averaging,), {name: ALGORITHM_MEMBERS[name]}))
+    arguments = problem.quadratic(n=3, d=2, heterogeneity=1.0), "complete", [method(0.01)]
+    faults = {"down": [(0, 1.5, 2.5)], "on_return": "copy"}
+    options = {
+        "cluster": {"faults": faults, "speeds": [1.0, 0.5]},
+        "stop": 6.0,
+        "record": {"count": 1},
+    }
+
+    def stored_and_fresh(version, folder):
+        monkeypatch.setitem(CHOICE, "version", version)
+        runs = (decentral.compare(*arguments, **options, out=out) for out in (folder, None))
+        return [(dict(run[0].metrics), run[0].model()) for run in runs]
+
+    with tempfile.TemporaryDirectory() as folder:
+        stored_and_fresh(0, f"{folder}/run")
+        np.testing.assert_equal(*stored_and_fresh(1, f"{folder}/run"))

@@ -370,3 +370,47 @@ def test_hugging_face_data():
         problem_of(datasets.DatasetDict(train=dataset), n=2)
     with raises_invalid("data", "streaming=True"):
         problem_of(dataset.to_iterable_dataset(), n=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("constructor", ["from_loss", "from_sample_loss", "from_arrays"])
+def test_the_columns_of_frames_are_matched_by_name(constructor):
+    frame = pytest.importorskip("pandas").DataFrame(X, columns=["a", "b", "c"])
+
+    def digest(other):
+        features, targets = [frame, other], [1.0 * Y] * 2
+        held_out = {"validation": (other, 1.0 * Y), "test": (other, 1.0 * Y)}
+        if constructor == "from_arrays":
+            return least_squares_from_arrays(features, targets, **held_out).digest
+        return getattr(Problem, constructor)(
+            lambda params, batch: jnp.mean((batch[0] @ params - batch[1]) ** 2),
+            np.zeros(3),
+            list(zip(features, targets, strict=True)),
+            **held_out,
+        ).digest
+
+    assert digest(frame[["c", "a", "b"]]) == digest(frame) == digest(X)
+    assert digest(frame.set_axis([0, 1, 2], axis=1)) == digest(X)
+    with pytest.raises(ValueError, match="same columns"):
+        digest(frame.rename(columns={"c": "d"}))
+
+
+@pytest.mark.parametrize("collate", [None, lambda rows: tuple(map(np.stack, zip(*rows)))])  # noqa: B905
+def test_the_smallest_columns_of_large_data_are_hashed_completely(collate, monkeypatch, tmp_path):
+    monkeypatch.setattr("decentral.data.datasets.SCANNED_BYTES", 1000)
+    monkeypatch.setattr("decentral.data.datasets.SMALL_COLUMNS_BYTES", 12_000)
+    on_disk = np.memmap(tmp_path / "column", "float32", "w+", shape=(1000,))
+    columns = np.zeros(1000), np.zeros((1000, 9)), np.zeros(1000, "float16"), on_disk
+
+    def digest():
+        def loss(params, batch):
+            return jnp.mean((batch[1] @ params - batch[0]) ** 2)
+
+        return Problem.from_loss(loss, np.zeros(9), columns, n=2, collate=collate).digest
+
+    is_noticed = []
+    for column in columns:
+        before = digest()
+        column[1] = 1  # The evenly spaced samples leave this one out.
+        is_noticed.append(digest() != before)
+    assert is_noticed == [True, False, True, False]

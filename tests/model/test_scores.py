@@ -196,3 +196,36 @@ def test_a_derived_score_of_the_workers_leaves_out_those_that_are_down(executor)
     assert losses[2] > 1.1 * max(losses[:2])
     twice = result.metrics["validation_twice_workers"][0, -1]
     assert twice == pytest.approx(2 * np.mean(losses[:2]), rel=1e-5)
+
+
+@pytest.mark.parametrize(("reduction", "scale"), [("mean", 1), ("sum", 32)])
+def test_only_a_summed_loss_warns_of_its_batch_after_an_exact_fit(reduction, scale):
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(512, 20)).astype("float32")
+
+    def loss(params, batch):
+        return getattr((batch[0] @ params - batch[1]) ** 2, reduction)()
+
+    def evaluate(params, batch):
+        return {"loss": loss(params, batch), "error": abs(batch[0] @ params - batch[1]).mean()}
+
+    data = inputs, inputs @ rng.normal(size=20).astype("float32")
+    options = {"n": 4, "batch_size": 32, "evaluate": evaluate}
+    problem = decentral.Problem.from_loss(loss, np.zeros(20, "float32"), data, **options)
+    with warnings.catch_warnings(action="ignore"):
+        method = decentral.SGD(0.2 / scale)
+        result = decentral.simulate(problem, "ring", method, stop=600.0, record={"count": 1})
+    assert result.metrics["loss"][0, -1] < 1e-8
+    assert len(result.warnings) == (reduction == "sum")
+    assert all("size of its batch" in warning for warning in result.warnings)
+
+
+def test_a_reused_result_derives_the_scores_of_each_model_once(tmp_path):
+    calls = []
+    problem = problem_in("jax", eval_batch_size=300)
+    problem.derived = lambda means: calls.append(1) or {"root": means["loss"] ** 0.5}
+    options = {"stop": 5.0, "record": {"count": 5, "workers": 2}, "out": tmp_path / "run"}
+    for _ in range(2):
+        calls.clear()
+        decentral.compare(problem, "path", [decentral.Gossip(0.1)], **options)
+    assert 0 < len(calls) <= 6 * (1 + 2)

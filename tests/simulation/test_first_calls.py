@@ -149,3 +149,25 @@ def test_only_long_runs_in_a_terminal_show_progress(is_terminal, delay_s, is_sho
     monkeypatch.delenv("TQDM_DISABLE", raising=False)
     simulate(PROBLEM, "ring", Gossip(SGD), stop=5.0)
     assert ("simulated" in stream.getvalue()) == is_shown
+
+
+@pytest.mark.slow
+def test_each_call_explains_a_long_compilation_once(monkeypatch):
+    stream = io.StringIO()
+    stream.isatty = lambda: True
+    monkeypatch.setattr("sys.stderr", stream)
+    monkeypatch.setattr(progress, "DELAY_S", 0.0)
+    monkeypatch.delenv("TQDM_DISABLE", raising=False)
+    for calls in (1, 2):
+        decentral.compare(PROBLEM, "ring", [Gossip(SGD), decentral.DGD(0.1)], stop=5.0)
+        assert stream.getvalue().lower().count("compil") == calls
+
+
+@pytest.mark.slow
+def test_a_notebook_shows_a_table_as_it_is_printed():
+    pretty = pytest.importorskip("IPython.lib.pretty").pretty
+    runs = decentral.compare(PROBLEM, "ring", [Gossip(SGD)], stop=5.0)
+    costs = cost.compare_methods("eight_regions", algorithms=["sgd"])
+    for table in (runs.table(), runs.table(format="latex"), costs.table(), costs.table("csv")):
+        assert isinstance(table, str)
+        assert pretty(table) == table

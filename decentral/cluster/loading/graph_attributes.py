@@ -8,10 +8,11 @@ thing must agree.
 from __future__ import annotations
 
 import difflib
+import inspect
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from numbers import Real
 from typing import Any
 
@@ -21,31 +22,30 @@ import numpy as np
 from decentral.cluster.lines import lines_of_edges
 from decentral.cluster.links import LINE_NOISE, LinkModel, TableLinks, check_noise, check_rate
 from decentral.cluster.loading.graph_files import (
-    NUMBER_WITH_UNIT,
     TEXT_ATTRIBUTES,
     n_merged_edges,
     origin_of,
 )
 from decentral.cluster.loading.inheritance import Table, subtable
-from decentral.cluster.loading.measurements import BANDWIDTH_UNITS, LATENCY_UNITS
-from decentral.cluster.loading.sites import FIBER_KM_PER_S
-from decentral.errors import Conflict, InvalidInput, check_choice, check_keys, check_number, suggest
+from decentral.cluster.quantities import FIBER_KM_PER_S, UNITS, split_unit, without_units
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    attempt,
+    check_choice,
+    check_keys,
+    check_number,
+    suggest,
+)
+from decentral.topology.graphs import TOPOLOGIES
 from decentral.topology.nodes import require_connected
 
 EARTH_RADIUS_KM = 6371.0
-_UNITS = {"latency": LATENCY_UNITS | {"km": 1 / FIBER_KM_PER_S}, "bandwidth": BANDWIDTH_UNITS}
 _OWN_NAMES = {
     "latency": {"latency_s": "s", "km": "km"},
     "bandwidth": {"bandwidth_bytes_per_s": "B/s"},
 }
 """The edge attributes that are read without being named, with their units."""
-_UNIT_SPELLINGS = {
-    "^[µμ]": "u",
-    "^K(?!i)": "k",
-    "(bits?|b)(/s|ps)?$": "b/s",
-    "([bB]ytes?|B)(/s|ps)?$": "B/s",
-}
-"""The patterns of other ways to write a unit, each with our spelling."""
 _USUAL_UNITS = {
     "latency": "ms or km. For round trips, add cluster.graph.latency.round_trip=true",
     "bandwidth": "b/s or Mb/s",
@@ -122,6 +122,8 @@ class GraphAttributes:
             if key in SITE_KEYS and value is not None
         }
         problems: list[str] = []
+        for key, value in settings.items():
+            settings[key] = attempt(partial(without_units, key, value), problems)
         valid_entries("", settings, "site", problems)
         if problems:
             raise Conflict(
@@ -134,7 +136,7 @@ class GraphAttributes:
         """The keys of :attr:`_edge_values`, which are known without reading the values."""
         quantities = {
             quantity
-            for quantity in _UNITS
+            for quantity in UNITS
             for key in self._factors(quantity).keys() & self._edge_keys
             if any(attributes.get(key) is not None for *_, attributes in self._edges)
         }
@@ -148,7 +150,7 @@ class GraphAttributes:
 
         Missing values are NaN.
         """
-        values = {quantity: self._read(quantity) for quantity in _UNITS}
+        values = {quantity: self._read(quantity) for quantity in UNITS}
         if np.isnan(values["latency"]).all():
             values["latency"] = self._distances_km() / FIBER_KM_PER_S
         return {
@@ -192,16 +194,22 @@ class GraphAttributes:
     def _column(self, quantity: str, key: str, factor: float) -> np.ndarray:
         """Return one attribute of all edges in seconds or bytes/s, with NaN where it is missing."""
         check = check_number if quantity == "latency" else check_rate
+
+        def converted(name: str, value: Any) -> float:
+            if not isinstance(value, str):
+                return check(name, value) * factor
+            number, own_factor = split_unit(name, value, quantity)
+            return check(name, number) * own_factor
+
         column = [math.nan] * len(self._edges)
         for index, (_, _, attributes) in enumerate(self._edges):
             if attributes.get(key) is None:
                 continue
-            number, own_factor = _with_unit(attributes[key], quantity)
             try:
-                column[index] = check(key, number) * (own_factor or factor)
+                column[index] = converted(key, attributes[key])
             except InvalidInput:
                 # Naming every edge would take longer than checking it.
-                check(f"{key} of {self._edge_name(index)}", number)
+                converted(f"{key} of {self._edge_name(index)}", attributes[key])
         return np.array(column)
 
     def _factors(self, quantity: str) -> dict[str, float]:
@@ -209,9 +217,9 @@ class GraphAttributes:
 
         A named one comes last.
         """
-        units = _UNITS[quantity]
+        units = UNITS[quantity]
         own = {key: units[unit] for key, unit in _OWN_NAMES[quantity].items()}
-        if quantity not in self._named or not self._edge_keys:
+        if quantity not in self._named:
             return own
         name = f"cluster.graph.{quantity}"
         table = self._named[quantity]
@@ -219,6 +227,8 @@ class GraphAttributes:
             raise InvalidInput(name, table, "a table with the keys attribute and unit")
         optional = ["round_trip"] if quantity == "latency" else []
         check_keys(name, table, ["attribute", "unit", *optional], optional)
+        if not self._edge_keys:
+            return own
         key = check_choice(f"{name}.attribute", table["attribute"], map(str, self._edge_keys))
         factor = units[check_choice(f"{name}.unit", table["unit"], units)]
         is_round_trip = table.get("round_trip", False)
@@ -283,7 +293,7 @@ class GraphAttributes:
         """
         graph = tables.get("graph", {})
         if "sites" not in graph:
-            graph = self._node_table() | subtable(graph, "workers")
+            graph = self._node_table() | _without_own_edges(graph)
         unknown = set(map(str, self._graph)).difference(graph["sites"])
         if unknown:
             message = f"The node {min(unknown)} in {self._origin} is not a site of the cluster."
@@ -391,7 +401,7 @@ class GraphAttributes:
             raise Conflict("cluster.links", message)
         if self._has_given_lines:  # The links were built from these very values.
             return
-        columns = [self._edge_values.get(quantity, np.array([math.nan])) for quantity in _UNITS]
+        columns = [self._edge_values.get(quantity, np.array([math.nan])) for quantity in UNITS]
         ends, *stated = lines_of_edges(
             self._ends(links.sites), *columns, directed=self._graph.is_directed()
         )
@@ -400,7 +410,7 @@ class GraphAttributes:
         lines = between_sites.routing
         if lines is not None:
             bytes_per_s = lines.narrowest_bytes_per_s(lines.routes(*ends.T))
-        for quantity, ours, theirs in zip(_UNITS, stated, (latency_s, bytes_per_s), strict=True):
+        for quantity, ours, theirs in zip(UNITS, stated, (latency_s, bytes_per_s), strict=True):
             differs = ~np.isnan(ours) & ~np.isclose(ours, theirs, atol=1e-9)
             if differs.any():
                 line = differs.argmax()
@@ -449,7 +459,7 @@ class GraphAttributes:
         parallel_edges = len(self._edges) - len({edge[:2] for edge in self._edges})
         summary["merged_edges"] = n_merged_edges(self._graph) + parallel_edges
         used = {"id", "rate", "multiplicity", *LINE_NOISE, *TEXT_ATTRIBUTES}
-        used = used.union(*map(self._factors, _UNITS))
+        used = used.union(*map(self._factors, UNITS))
         summary["unused_edge_attributes"] = sorted(map(str, self._edge_keys - used))
         used = {"pos", "Longitude", "Latitude", *TEXT_ATTRIBUTES}.union(*self.sites.values())
         node_keys = set().union(*self._graph.nodes.values())
@@ -518,20 +528,13 @@ def spread_of(values: np.ndarray) -> dict[str, float] | None:
     return {name: float(statistic(values)) for name, statistic in statistics.items()}
 
 
-def _with_unit(value: object, quantity: str) -> tuple[Any, float | None]:
-    """Split a value such as "10 ms" or "1 Gbps" into its number and the factor of its unit.
-
-    Any other value is returned unchanged, without a factor.
-    """
-    match = NUMBER_WITH_UNIT.fullmatch(value) if isinstance(value, str) else None
-    if match is None:
-        return value, None
-    unit = match["unit"]
-    for spelling, standard in _UNIT_SPELLINGS.items():
-        unit = re.sub(spelling, standard, unit)
-    if unit not in _UNITS[quantity]:
-        return value, None
-    return float(match["number"]), _UNITS[quantity][unit]
+def _without_own_edges(graph: Table) -> Table:
+    """Remove the keys of ``[graph]`` that a graph replaces. Unknown keys stay, to be rejected."""
+    replaced = {"kind", "n", "directed", "edges", "coordinates"}
+    kind = graph.get("kind")
+    if isinstance(kind, str) and kind in TOPOLOGIES:
+        replaced |= inspect.signature(TOPOLOGIES[kind]).parameters.keys()
+    return {key: value for key, value in graph.items() if key not in replaced}
 
 
 def _is_point(position: object) -> bool:

@@ -19,6 +19,7 @@ import networkx as nx
 from decentral._internal import files
 from decentral.cluster.loading.csv_cells import number_in, read_rows
 from decentral.cluster.loading.measurements import SOURCE_HEADERS, TARGET_HEADERS
+from decentral.cluster.quantities import NUMBER_WITH_UNIT
 from decentral.errors import Conflict, warn
 from decentral.topology.nodes import REORDERED, in_worker_order, is_number
 
@@ -27,7 +28,6 @@ _ORIGIN = "read_from"
 """The attribute of a graph that names its file in messages."""
 _MERGED = "merged_edges"
 """The attribute of a graph that counts the edges which were merged into others."""
-NUMBER_WITH_UNIT = re.compile(r"\s*(?P<number>\d*\.?\d+([eE][-+]?\d+)?)\s*(?P<unit>[^\d\s]+)\s*")
 TEXT_ATTRIBUTES = ("label", "name", "device")
 _GML_TOKEN = re.compile(
     r'"[^"]*"|#.*'

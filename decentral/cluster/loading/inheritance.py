@@ -30,6 +30,7 @@ from decentral.cluster.loading.graph_files import (
     without_directions,
 )
 from decentral.cluster.loading.topohub import topohub_tables
+from decentral.cluster.quantities import NUMBER_WITH_UNIT, without_units
 from decentral.errors import Conflict, InvalidInput, suggest
 
 Table = dict[str, Any]
@@ -169,10 +170,12 @@ def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
     """
     base_name = tables.pop("file", None)
     for section, key in _sections(tables, PATH_KEYS):
-        if isinstance(section.get(key), str | os.PathLike):
+        if _is_path(key, section.get(key)):
             # Give the path of a data file the form of a table. The flag lets its units
             # take their defaults.
             section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
+    for key in tables.keys() - {"sources"}:  # That table has the same keys, with notes as values.
+        tables[key] = without_units(f"cluster.{key}", tables[key])
     user_keys = list(_dotted_keys(tables))
     if base_name is None:
         return MergedSettings(tables, user_keys, [])
@@ -247,6 +250,15 @@ def _sections(tables: Table, keys: Sequence[tuple[str, str]]) -> Iterator[tuple[
             yield tables[name], key
 
 
+def _is_path(key: str, value: object, folder: str = "") -> bool:
+    """Return whether a value names a file, as "8sites.csv" does and "8 ms" does not."""
+    if not isinstance(value, str):
+        return isinstance(value, os.PathLike)
+    match = NUMBER_WITH_UNIT.fullmatch(value.removeprefix("-"))
+    is_quantity = key.endswith("_s") and match is not None and "." not in match["unit"]
+    return not is_quantity or os.path.isfile(os.path.join(folder, value))
+
+
 def _move_paths(tables: Table, folder: str) -> None:
     """Prefix the relative paths of a cluster file with the file's folder, in place."""
 
@@ -259,7 +271,7 @@ def _move_paths(tables: Table, folder: str) -> None:
     for section, key in _sections(tables, (*PATH_KEYS, ("compute", "path"))):
         if isinstance(section.get(key), dict):
             move(section[key], "file")
-        else:
+        elif _is_path(key, section.get(key), folder):
             move(section, key)
     # Without such a suffix, the following keys hold built-in names.
     if isinstance(tables.get("model"), dict):

@@ -41,7 +41,7 @@ KEYS: dict[str, Any] = {
     "workers": Workers,
     "message_bits": Annotated[int, Field(ge=1, le=64)],
     "speeds": tuple[float, ...],
-    "server_nic_bytes_per_s": MaybeInfinite,
+    "server_nic_bytes_per_s": MaybeInfinite | str,
 }
 """The keys of a cluster file, which are also those of ``[cluster]`` in a spec."""
 DEVICE_KEYS: dict[str, Any] = {

@@ -19,23 +19,11 @@ from scipy.sparse.csgraph import csgraph_from_dense, shortest_path
 
 from decentral._internal.labeled import are_worker_numbers, in_numbered_order
 from decentral.cluster.loading.csv_cells import header_words, number_in, read_rows
+from decentral.cluster.quantities import BANDWIDTH_UNITS, LATENCY_UNITS
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest, warn
 
 __all__ = ["SiteMatrix", "read_bandwidths", "read_latencies"]
 
-LATENCY_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
-BANDWIDTH_UNITS = {
-    f"{prefix}{unit}": factor * size
-    for prefix, factor in {
-        "": 1.0,
-        "k": 1e3,
-        "M": 1e6,
-        "G": 1e9,
-        "Mi": 2.0**20,
-        "Gi": 2.0**30,
-    }.items()
-    for unit, size in {"b/s": 1 / 8, "B/s": 1.0}.items()
-}
 MOST_SITES = 2048
 PLAUSIBLE_LATENCY_S = (1e-7, 1.0)
 """The range of plausible one-way latencies in seconds.

@@ -26,15 +26,9 @@ from decentral.cluster.loading.measurements import (
     read_latencies,
     warn_if_implausible,
 )
+from decentral.cluster.quantities import FIBER_KM_PER_S
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, shown, suggest
 from decentral.topology.nodes import require_connected
-
-FIBER_KM_PER_S = 200_000.0
-"""The speed of light in optical fiber in km/s.
-
-It is two thirds of that in vacuum, because the refractive index is about 1.5.
-"""
-
 
 _SITE_DEFAULTS = {"workers": 1, "optical_units": 0, "devices_per_worker": 1, "prices": {}}
 _READERS = {

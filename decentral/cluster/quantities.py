@@ -1,0 +1,76 @@
+"""Latencies and bandwidths that carry their unit, such as "10 ms" or "1 Gb/s"."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from typing import Any
+
+from decentral.errors import InvalidInput
+
+FIBER_KM_PER_S = 200_000.0
+"""The speed of light in optical fiber in km/s.
+
+It is two thirds of that in vacuum, because the refractive index is about 1.5.
+"""
+LATENCY_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
+_PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Mi": 2.0**20, "Gi": 2.0**30}
+BANDWIDTH_UNITS = {
+    f"{prefix}{unit}": factor * size
+    for prefix, factor in _PREFIXES.items()
+    for unit, size in {"b/s": 1 / 8, "B/s": 1.0}.items()
+}
+UNITS = {"latency": LATENCY_UNITS | {"km": 1 / FIBER_KM_PER_S}, "bandwidth": BANDWIDTH_UNITS}
+"""The seconds or bytes per second in each unit of a quantity."""
+NUMBER_WITH_UNIT = re.compile(r"\s*(?P<number>\d*\.?\d+([eE][-+]?\d+)?)\s*(?P<unit>[^\d\s]+)\s*")
+_SPELLINGS = {
+    "^[µμ]": "u",
+    "^K(?!i)": "k",
+    "(bits?|b)(/s|ps)?$": "b/s",
+    "([bB]ytes?|B)(/s|ps)?$": "B/s",
+}
+"""The patterns of other ways to write a unit, each with our spelling."""
+
+
+def split_unit(name: str, text: str, quantity: str) -> tuple[float, float]:
+    """Split a text such as "10 ms" or "1 Gbps" into its number and the factor of its unit.
+
+    Raises:
+        InvalidInput: The text is no number with a unit of this quantity. The error has ``name``.
+    """
+    match = NUMBER_WITH_UNIT.fullmatch(text)
+    unit = match["unit"] if match else ""
+    for spelling, standard in _SPELLINGS.items():
+        unit = re.sub(spelling, standard, unit)
+    units = UNITS[quantity]
+    if match is None or unit not in units:
+        allowed = f"a number, or a positive {quantity} with one of the units {', '.join(units)}"
+        raise InvalidInput(name, text, allowed)
+    return float(match["number"]), units[unit]
+
+
+def without_units(name: str, value: Any) -> Any:
+    """Convert the texts in a setting or a table of settings to seconds or bytes per second.
+
+    The end of the dotted key ``name`` says whether a value is a latency, a bandwidth or neither.
+    """
+    if isinstance(value, dict):
+        return {key: without_units(f"{name}.{key}", entry) for key, entry in value.items()}
+    if type(value) in (list, tuple):
+        # A table of latencies may have millions of numbers, which are not visited one by one.
+        is_plain = {str, list, tuple, dict}.isdisjoint(map(type, value))
+        return value if is_plain else type(value)(without_units(name, entry) for entry in value)
+    if not isinstance(value, str) or not name.endswith(("latency_s", "bytes_per_s")):
+        return value
+    number, factor = split_unit(
+        name, value, "latency" if name.endswith("latency_s") else "bandwidth"
+    )
+    return number * factor
+
+
+def convert_fields(name: str, instance: Any) -> None:
+    """Apply :func:`without_units` to the latencies and bandwidths of a frozen dataclass."""
+    for field in dataclasses.fields(instance):
+        if field.name.endswith(("latency_s", "bytes_per_s")):
+            value = without_units(f"{name}.{field.name}", getattr(instance, field.name))
+            object.__setattr__(instance, field.name, value)
