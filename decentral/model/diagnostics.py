@@ -15,7 +15,7 @@ from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import has_inbox, optimizers_of, settings_of
 from decentral.model.base import Model
 from decentral.model.evaluation import LONG_BATCHES, LONG_FLOPS, PASSES_PER_GRADIENT
-from decentral.model.state import ModelStateRule, averaging_weights
+from decentral.model.state import ModelStateRule, averaging_weights, warm_up_factors
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.simulation.diagnostics.before_events import broadcasts
@@ -183,7 +183,8 @@ def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
                 heard[worker, neighbors[worker] == sender % trace.n_workers] = arrived
         elif op.gradients and not op.is_group:
             if heard is not None:
-                counts[worker] += weights[worker] @ (heard[worker] - counts[worker])
+                factors = warm_up_factors(counts[worker], heard[worker])
+                counts[worker] += weights[worker] @ (factors * (heard[worker] - counts[worker]))
             counts[worker] += 1
     stale, fresh = counts.sum(0)
     return stale / fresh if fresh else 1.0

@@ -48,6 +48,8 @@ def test_auto_chooses_the_faster_executor_unless_the_run_needs_the_other(monkeyp
 
     assert executor(2**11) == "batched"
     assert executor(2**12) == "sequential"
+    dense = prepare(quadratic(65, 2**10), "complete", DGD(0.1), Rounds(), stop=2.0, record=ONCE)
+    assert dense.executor.name == "batched"
     streamed = Record(count=1, trace=False)
     assert executor(2**12, record=streamed) == "batched"
     unroll = Unroll(prepare(quadratic(17, 2**12), "star", DGD(0.1), stop=2.0, record=ONCE))
@@ -90,6 +92,46 @@ def test_an_extension_keeps_the_executor_of_the_shorter_run():
     half = decentral.simulate(*arguments, stop=2.0, record=ONCE, executor="batched")
     longer = decentral.simulate(*arguments, stop=4.0, record=ONCE, resume_from=half)
     assert longer.info["executor"] == "batched"
+
+
+def test_a_run_is_resumed_with_the_executor_of_its_checkpoint(tmp_path, monkeypatch):
+    spec = {
+        "name": "star",
+        "problem": {"kind": "quadratic", "d": 3},
+        "topology": {"kind": "star", "n": 5},
+        "algorithm": [{"kind": "dgd", "optimizer": 0.05}],
+        "stop": 10.0,
+        "record": {"count": 5},
+    }
+
+    def interrupt(evaluation):
+        if evaluation.record == 2:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("decentral.simulation.setup.has_large_inbox", lambda *_, **__: True)
+        whole = decentral.run(spec, out=tmp_path / "whole", plot=False)
+        with pytest.raises(KeyboardInterrupt):
+            decentral.run(spec, out=tmp_path / "run", callback=interrupt)
+    resumed = decentral.resume(tmp_path / "run", plot=False)
+    assert resumed[0].info["executor"] == "sequential"
+    np.testing.assert_array_equal(resumed[0].model(), whole[0].model())
+
+
+def test_many_messages_in_16_bits_are_added_in_32_bits():
+    @decentral.pytree
+    class Rounded(decentral.algorithm.WithInbox):
+        def share(self, x):
+            return x.astype(jax.numpy.bfloat16)
+
+        def step(self, x, gradient, inbox):
+            return inbox.mix().astype(x.dtype)
+
+    starts = np.random.default_rng(0).normal(size=(65, 2**10))
+    options = {"stop": 1.0, "initial": starts, "record": ONCE}
+    result = decentral.simulate(quadratic(65, 2**10), "complete", Rounded(), **options)
+    assert result.info["executor"] == "sequential"
+    assert abs(result.final.own - starts.mean(0)).max() < 0.05
 
 
 @pytest.mark.parametrize("member", ["receive", "update"])

@@ -39,7 +39,8 @@ def graph_with_hubs(draw):
 @pytest.mark.parametrize("in_rounds", [False, True])
 @pytest.mark.parametrize("is_built_in", [True, False])
 @pytest.mark.law(METHODS)
-def test_both_executors_keep_the_same_messages(draw, is_built_in, in_rounds):
+def test_both_executors_keep_the_same_messages(draw, is_built_in, in_rounds, monkeypatch):
+    monkeypatch.setattr("decentral.executor.sequential.inboxes.LARGE_INBOX_PARAMETERS", 0)
     rng = np.random.default_rng(draw.seed)
     problem = decentral.problem.Quadratic.of(rng.uniform(0.3, 1, (N, 3)), rng.normal(size=(N, 3)))
     protocols = [None, decentral.Mailbox(2.0), decentral.Mailbox(0.5, peer="all", reply=True)]
@@ -133,3 +134,15 @@ def test_statistics_survive_faults_in_both_executors_and_other_broadcasts_warn()
     for method in (decentral.Gossip(0.05), decentral.SGP(0.05)):
         result = decentral.simulate(problem, graph, method, decentral.Mailbox(peer="all"), stop=5.0)
         assert any("arrives last" in warning for warning in result.warnings)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "speeds"), [(decentral.Mailbox(0.1, peer="all"), [1.0]), (None, [1, 1, 1, 0.05])]
+)
+def test_statistics_do_not_wait_for_rare_messages_and_reach_the_mean(protocol, speeds):
+    values = 100 + np.arange(float(N))
+    arguments = with_running_mean(values), "complete", decentral.DGD(0.05), protocol
+    options = {"cluster": {"speeds": speeds}, "record": ONCE}
+    early, late = (decentral.simulate(*arguments, **options, stop=s) for s in (60.5, 4000.5))
+    assert running_means(early).mean() > 100
+    assert running_means(late).mean() == pytest.approx(values.mean(), abs=1e-6)
