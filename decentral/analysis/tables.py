@@ -406,6 +406,9 @@ class TableText(str):
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
         printer.text(str(self))
 
+    def __reduce__(self) -> tuple[type, tuple[str]]:
+        return str, (str(self),)  # A pickled table can then be loaded without this package.
+
 
 def text_width() -> int:
     """Return the width of the terminal, which is at least 80 characters."""

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decentral.cluster.devices import CHANGED, Device, device
+from decentral.cluster.quantities import convert_fields
 from decentral.errors import Conflict, InvalidInput, check_choice
 
 SCALEUP_FRACTION = 0.79
@@ -63,6 +64,9 @@ class Hardware:
     bus_bytes_per_s: float = math.inf
     efficiency: float | None = None
     is_at_one_site: bool = True
+
+    def __post_init__(self) -> None:
+        convert_fields("cluster.hardware", self)
 
     @property
     def precision(self) -> str:

@@ -32,6 +32,11 @@ _SPELLINGS = {
 """The patterns of other ways to write a unit, each with our spelling."""
 
 
+def looks_like_quantity(text: str) -> bool:
+    """Return whether a text is meant as a number with a unit, and not as the name of a file."""
+    return re.fullmatch(r"\s*-?[\d.,]*\d[.,]?([eE][-+]?\d+)?[^\d.]+", text) is not None
+
+
 def split_unit(name: str, text: str, quantity: str) -> tuple[float, float]:
     """Split a text such as "10 ms" or "1 Gbps" into its number and the factor of its unit.
 

@@ -6,8 +6,10 @@ No data set is copied as a whole.
 from __future__ import annotations
 
 import abc
+import contextlib
 import hashlib
 import itertools
+import math
 import mmap
 import os
 import zlib
@@ -105,7 +107,8 @@ class Dataset(abc.ABC):
         """Return a hash of the data set's length and samples, which identifies its contents.
 
         A data set of arrays up to 256 MiB is hashed completely. For any other data set, only 64
-        evenly spaced samples are hashed, so a change to the other samples goes unnoticed.
+        evenly spaced samples are hashed, and a problem's hash adds up to 32 MiB of the
+        smallest columns in memory.
         """
         digest = hashlib.sha256(str(len(self)).encode())
         for batch in self._scan():
@@ -301,7 +304,17 @@ class Indexable(Dataset):
         return len(self.source)
 
     def _columns(self) -> list[Any]:
-        return self.source.arrays() if isinstance(self.source, _Rows) else []
+        columns = self.source.columns if isinstance(self.source, _Rows) else ()
+        if is_a(self.source, "TensorDataset"):
+            columns = self.source.tensors
+        arrays = []
+        for column in jax.tree.leaves(columns, is_leaf=lambda node: isinstance(node, list)):
+            # A collate function may take columns that form no array, such as sparse tensors.
+            with contextlib.suppress(InvalidInput, RuntimeError, TypeError):
+                is_numbers = isinstance(column, list) and leading_shape(column[0]) == ()
+                if is_numbers or getattr(column, "nbytes", math.inf) <= SMALL_COLUMNS_BYTES:
+                    arrays.append(as_column(self.name, column))
+        return arrays
 
     def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         # The user's augmentations draw from the global generators, so seeding them makes a batch
@@ -347,14 +360,6 @@ class _Rows:
 
     def __getitem__(self, index: int) -> PyTree:
         return map_columns(lambda _, column: column[index], self.name, self.columns)
-
-    def arrays(self) -> list[Any]:
-        """Return the columns that are arrays or tensors, without copying them."""
-        columns = jax.tree.leaves(self.columns, is_leaf=lambda node: isinstance(node, list))
-        return [
-            as_column(self.name, column) if hasattr(column, "detach") else column
-            for column in columns
-        ]
 
 
 def holds_columns(data: Any, name: str) -> bool:

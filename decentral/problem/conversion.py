@@ -6,6 +6,7 @@ A *column* is one field of all samples, and a *sample record* is one sample with
 
 from __future__ import annotations
 
+import itertools
 import numbers
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -179,30 +180,20 @@ def as_columns(name: str, data: Any, convert: Callable = as_array) -> PyTree:
     return map_columns(column, name, data)
 
 
-def with_same_column_order(**sets: Any) -> list[Any]:
-    """Return data sets whose DataFrames have their columns in the order of the first data set.
+def with_same_column_order(data: Any, validation: Any, test: Any) -> tuple[Any, Any, Any]:
+    """Return data sets whose DataFrames have their columns in the order of the first worker's.
 
     Only DataFrames in the same field are compared, such as the inputs in ``(inputs, targets)``.
-    Those that have no column name in common are left to be read by position.
     """
-    orders: dict[tuple, list] = {}
+    first_frames: dict[tuple, tuple[str, list[str]]] = {}
 
     def aligned(name: str, field: tuple, value: Any) -> Any:
         if is_a(value, "DataFrame"):
-            own = list(value.columns)
-            first = orders.setdefault(field, own)
-            if own == first or set(own).isdisjoint(first):
-                return value
-            if set(own) == set(first) and len(own) == len(first) == len(set(first)):
-                return value[first]
-            message = (
-                f"One DataFrame has the columns {own}, but another has {first}. Give them the same "
-                "columns, each of them once."
-            )
-            raise Conflict(name, message)
-        # A list has one entry per worker or sample. A long one is judged by its first entry.
+            origin, columns = first_frames.setdefault(field, (name, list(map(str, value.columns))))
+            return _in_order(name, value, columns, may_reorder=origin == "data")
+        # A list has one entry per worker or sample. A long one is judged by its two ends.
         is_list = isinstance(value, list)
-        if is_list and len(value) > MOST_COLUMNS and not _has_frame(value[0]):
+        if is_list and len(value) > MOST_COLUMNS and not _has_frame((value[0], value[-1])):
             return value
         if not isinstance(value, list | tuple | Mapping):
             return value
@@ -217,7 +208,25 @@ def with_same_column_order(**sets: Any) -> list[Any]:
             return changed
         return getattr(value, "_make", type(value))(changed.values())
 
-    return [aligned(name, (), data) for name, data in sets.items()]
+    data = aligned("data", (), listed_by_worker(data))
+    return data, aligned("validation", (), validation), aligned("test", (), test)
+
+
+def _in_order(name: str, frame: Any, columns: list[str], *, may_reorder: bool) -> Any:
+    """Return a DataFrame in which no column has another position than its name in ``columns``."""
+    own = list(map(str, frame.columns))
+    shared = set(own) & set(columns)
+    if set(own) != set(columns):  # Numbers that differ, as after dropping a column, are no names.
+        shared = {column for column in shared if not column.isdecimal()}
+    if all(a == b or not shared & {a, b} for a, b in itertools.zip_longest(own, columns)):
+        return frame
+    if not (may_reorder and len(own) == len(columns) == len(shared)):
+        message = (
+            f"One DataFrame has the columns {own}, but another has {columns}. Give them the same "
+            "columns in the same order."
+        )
+        raise Conflict(name, message)
+    return getattr(frame, "iloc", frame)[:, [own.index(column) for column in columns]]
 
 
 def _has_frame(value: Any) -> bool:

@@ -598,7 +598,7 @@ def data_fields(
     sampling: Sampling,
 ) -> dict[str, Any]:
     """Validate a problem's data arguments, and return them as fields of ``FiniteSum``."""
-    data, validation, test = with_same_column_order(data=data, validation=validation, test=test)
+    data, validation, test = with_same_column_order(data, validation, test)
     shards = stacked_shards(data, dtype)
 
     def held_out(name: str, samples: PyTree) -> PyTree:

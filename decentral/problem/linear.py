@@ -19,7 +19,7 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords
 from decentral.problem.base import Weighting, starting_point
 from decentral.problem.checks import check_dtype
-from decentral.problem.conversion import as_array, leading_shape, with_same_column_order
+from decentral.problem.conversion import as_array, is_a, leading_shape, with_same_column_order
 from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
 
 Arrays = np.ndarray | list
@@ -270,9 +270,10 @@ def linear_model(
             "target": np.asarray(outputs, np.int32 if has_classes else dtype),
         }
 
-    (features, targets), validation, test = with_same_column_order(
-        features=(features, targets), validation=validation, test=test
-    )
+    if isinstance(features, tuple) and any(is_a(part, "DataFrame") for part in features):
+        features, targets = list(features), list(targets)
+    held_out = [None if pair is None else tuple(pair) for pair in (validation, test)]
+    (features, targets), validation, test = with_same_column_order((features, targets), *held_out)
     if isinstance(features, list):
         _check_one_matrix_per_worker(features, targets)
         data = [

@@ -112,7 +112,7 @@ def test_a_run_is_resumed_with_the_executor_of_its_checkpoint(tmp_path, monkeypa
         patch.setattr("decentral.simulation.setup.has_large_inbox", lambda *_, **__: True)
         whole = decentral.run(spec, out=tmp_path / "whole", plot=False)
         with pytest.raises(KeyboardInterrupt):
-            decentral.run(spec, out=tmp_path / "run", callback=interrupt)
+            decentral.run(spec, out=tmp_path / "run", callback=interrupt, checkpoint_every_s=0)
     resumed = decentral.resume(tmp_path / "run", plot=False)
     assert resumed[0].info["executor"] == "sequential"
     np.testing.assert_array_equal(resumed[0].model(), whole[0].model())

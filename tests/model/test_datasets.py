@@ -390,9 +390,13 @@ def test_the_columns_of_frames_are_matched_by_name(constructor):
         ).digest
 
     assert digest(frame[["c", "a", "b"]]) == digest(frame) == digest(X)
-    assert digest(frame.set_axis([0, 1, 2], axis=1)) == digest(X)
+    assert digest(frame.set_axis([0, 1, "c"], axis=1)) == digest(X)
     with pytest.raises(ValueError, match="same columns"):
-        digest(frame.rename(columns={"c": "d"}))
+        digest(frame.set_axis(["b", "a", "d"], axis=1))
+    # Without names in the training data, nothing says which order is right.
+    with raises_invalid("test", "same order"):
+        held_out = {"validation": (frame[["c", "a", "b"]], Y), "test": (frame, Y)}
+        least_squares_from_arrays([X], [Y], **held_out)
 
 
 @pytest.mark.parametrize("collate", [None, lambda rows: tuple(map(np.stack, zip(*rows)))])  # noqa: B905

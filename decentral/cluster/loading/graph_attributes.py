@@ -227,10 +227,10 @@ class GraphAttributes:
             raise InvalidInput(name, table, "a table with the keys attribute and unit")
         optional = ["round_trip"] if quantity == "latency" else []
         check_keys(name, table, ["attribute", "unit", *optional], optional)
+        factor = units[check_choice(f"{name}.unit", table["unit"], units)]
         if not self._edge_keys:
             return own
         key = check_choice(f"{name}.attribute", table["attribute"], map(str, self._edge_keys))
-        factor = units[check_choice(f"{name}.unit", table["unit"], units)]
         is_round_trip = table.get("round_trip", False)
         if not isinstance(is_round_trip, bool):
             raise InvalidInput(f"{name}.round_trip", is_round_trip, "true or false")
@@ -531,8 +531,9 @@ def spread_of(values: np.ndarray) -> dict[str, float] | None:
 def _without_own_edges(graph: Table) -> Table:
     """Remove the keys of ``[graph]`` that a graph replaces. Unknown keys stay, to be rejected."""
     replaced = {"kind", "n", "directed", "edges", "coordinates"}
-    kind = graph.get("kind")
-    if isinstance(kind, str) and kind in TOPOLOGIES:
+    kinds = ["nodes", "sites", *TOPOLOGIES]
+    kind = check_choice("cluster.graph.kind", graph.get("kind", "sites"), kinds)
+    if kind in TOPOLOGIES:
         replaced |= inspect.signature(TOPOLOGIES[kind]).parameters.keys()
     return {key: value for key, value in graph.items() if key not in replaced}
 

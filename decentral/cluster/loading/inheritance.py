@@ -30,7 +30,7 @@ from decentral.cluster.loading.graph_files import (
     without_directions,
 )
 from decentral.cluster.loading.topohub import topohub_tables
-from decentral.cluster.quantities import NUMBER_WITH_UNIT, without_units
+from decentral.cluster.quantities import looks_like_quantity, without_units
 from decentral.errors import Conflict, InvalidInput, suggest
 
 Table = dict[str, Any]
@@ -174,7 +174,8 @@ def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
             # Give the path of a data file the form of a table. The flag lets its units
             # take their defaults.
             section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
-    for key in tables.keys() - {"sources"}:  # That table has the same keys, with notes as values.
+    # The sources have the same keys but hold notes, and a calibration's cluster is read by itself.
+    for key in tables.keys() - {"sources", "calibration"}:
         tables[key] = without_units(f"cluster.{key}", tables[key])
     user_keys = list(_dotted_keys(tables))
     if base_name is None:
@@ -254,8 +255,7 @@ def _is_path(key: str, value: object, folder: str = "") -> bool:
     """Return whether a value names a file, as "8sites.csv" does and "8 ms" does not."""
     if not isinstance(value, str):
         return isinstance(value, os.PathLike)
-    match = NUMBER_WITH_UNIT.fullmatch(value.removeprefix("-"))
-    is_quantity = key.endswith("_s") and match is not None and "." not in match["unit"]
+    is_quantity = key.endswith("_s") and looks_like_quantity(value)
     return not is_quantity or os.path.isfile(os.path.join(folder, value))
 
 

@@ -65,6 +65,14 @@ def test_a_unit_is_read_by_classes_and_in_graphs():
     assert cluster("1 Gb/s", "1 Tb/s") == cluster(1.25e8, 1.25e11)
 
 
+def test_the_notes_of_a_calibrated_cluster_are_no_quantities():
+    cluster = {"model": "1b", "devices": 8, "hardware": {"device": "A40"}}
+    cluster["links"] = {"node_size": 4, "nic_bytes_per_s": "24 Gb/s"}
+    cluster["calibration"] = {"step_s": 1.9, "global_batch": 32, "dp": 4, "micro_batch": 4}
+    cluster["sources"] = {"links": {"nic_bytes_per_s": "measured: iperf3"}}
+    assert load_cluster(cluster, latency_factor=2).workload.measured_step is not None
+
+
 def test_a_file_whose_name_begins_with_a_number_is_no_quantity(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("2sites.csv", "2sites"):
@@ -77,6 +85,7 @@ def test_a_file_whose_name_begins_with_a_number_is_no_quantity(tmp_path, monkeyp
     [
         ("latency_s", "1 Gb/s", "s, ms, us, ns"),
         ("latency_s", "-1 ms", "s, ms, us, ns"),
+        ("latency_s", "1,5 ms", "s, ms, us, ns"),
         ("bandwidth_bytes_per_s", "10 ms", "Gb/s, GB/s, Tb/s"),
         ("bandwidth_bytes_per_s", "3 Pb/s", "Gb/s, GB/s, Tb/s"),
     ],
