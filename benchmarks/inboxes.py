@@ -2,7 +2,7 @@
 
 Each run has a process of its own and no compilation cache, so its time includes compiling.
 
-    python benchmarks/inboxes.py    # about three minutes
+    python benchmarks/inboxes.py    # about two minutes
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def main() -> None:
     os.environ["JAX_ENABLE_COMPILATION_CACHE"] = "0"
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for workload in WORKLOADS:
-            # Gossip copies a model per message, which takes minutes on the large complete graph.
+            # The large workloads are there for their memory.
             methods = ("DGD",) if workload[2] > 10_000 else ("Gossip", "DGD", "RFAST")
             for method in methods:
                 cpu_s, peak_gib, executor = pool.apply(measure, (method, *workload))
