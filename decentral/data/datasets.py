@@ -304,9 +304,9 @@ class Indexable(Dataset):
         return len(self.source)
 
     def _columns(self) -> list[Any]:
-        columns = self.source.columns if isinstance(self.source, _Rows) else ()
-        if is_a(self.source, "TensorDataset"):
-            columns = self.source.tensors
+        columns = self.source.tensors if is_a(self.source, "TensorDataset") else ()
+        if isinstance(self.source, _Rows):
+            columns = self.source.columns
         arrays = []
         for column in jax.tree.leaves(columns, is_leaf=lambda node: isinstance(node, list)):
             # A collate function may take columns that form no array, such as sparse tensors.

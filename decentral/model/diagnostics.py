@@ -157,8 +157,9 @@ def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
     # The first events suffice for an estimate.
     trace = events if isinstance(events, Trace) else next(events.windows()).trace
     counts = np.zeros((trace.total_workers, 2))  # The columns are `stale` and `fresh`.
-    weights = neighbors = heard = None
-    if has_inbox(setup.algorithms[0]):
+    uses_inbox = has_inbox(setup.algorithms[0])
+    weights = neighbors = heard = np.zeros(0)
+    if uses_inbox:
         algorithms: Any = setup.algorithms
         weights = np.concatenate([averaging_weights(a.port_weights.values) for a in algorithms])
         neighbors = np.concatenate([each.neighbors for each in setup.known_environments])
@@ -177,12 +178,12 @@ def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
         elif op.name == RECEIVE.name and message_key in in_flight:
             sender, sent_count = in_flight.pop(message_key)
             arrived = sent_count, counts[sender, 1]
-            if heard is None:
+            if not uses_inbox:
                 counts[worker] = (counts[worker] + arrived) / 2
             else:
                 heard[worker, neighbors[worker] == sender % trace.n_workers] = arrived
         elif op.gradients and not op.is_group:
-            if heard is not None:
+            if uses_inbox:
                 factors = warm_up_factors(counts[worker], heard[worker])
                 counts[worker] += weights[worker] @ (factors * (heard[worker] - counts[worker]))
             counts[worker] += 1
