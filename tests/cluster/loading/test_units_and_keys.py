@@ -154,3 +154,10 @@ def test_a_misplaced_key_is_rejected_if_the_topology_is_the_network():
     cluster = {"graph": {"round_trip": True}}
     with pytest.raises(decentral.InvalidInput, match="round_trip: unknown key"):
         decentral.simulate(problem, graph, decentral.Gossip(0.1), cluster=cluster, stop=1.0)
+
+
+@pytest.mark.slow
+def test_a_sweep_over_values_with_units_has_numbers(tmp_path):
+    axes = {"cluster.links.latency_s": ["100 ms", "5ms"]}
+    runs = decentral.sweep(SPEC | {"record": {"count": 1}}, axes, out=tmp_path / "sweep")
+    assert [run.set["cluster.links.latency_s"] for run in runs] == [0.1, 0.005]

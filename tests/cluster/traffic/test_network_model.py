@@ -139,6 +139,18 @@ def random_cluster(rng):
     return Cluster(compute, models[rng.integers(4)].for_workers(N), faults)
 
 
+def with_fastest_nics(links, places, transfers):
+    """Move each server to the fastest NIC at its site, which for a regional one is a client's."""
+    places = list(places)
+    for server in range(N, len(places)):
+        clients = {transfer.link.source for transfer in transfers if transfer.link.target == server}
+        workers = np.array([k for k in range(N) if server == N or k in clients], int)
+        at_site = workers[links.site_of(workers) == links.site_of(np.array([places[server]]))]
+        if len(at_site):
+            places[server] = links.fastest_first(at_site)[0]
+    return places
+
+
 def capacities_used(links, places, link):
     """Return the finite capacities that a link's messages use, by name.
 
@@ -169,6 +181,7 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
         _, transfers, places = observe(
             protocol, topology, cluster, stop_s, seed, **SIZES, **requirements
         )
+        places = with_fastest_nics(cluster.links, places, transfers)
         uses = [capacities_used(cluster.links, places, transfer.link) for transfer in transfers]
         transfers, uses = (
             [t for t, used in zip(transfers, uses, strict=True) if used],
