@@ -286,7 +286,7 @@ def train(problem, method, optimizer=0.05):
 def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
-    stop = 30.0  # The third flush has ended, and no later backward pass has.
+    stop = dc.StopAtGradients(6)  # These are the backward passes of three flushes.
     result = dc.simulate(
         problem, "path", dc.GPipe(0.1, accumulate=2), stop=stop, record=dc.Record(count=1)
     )
