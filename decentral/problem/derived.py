@@ -82,7 +82,8 @@ def reported_metrics(
         problem = problems[index[0]]
         # Checking, reusing and reporting a result all need its scores, which may be slow to derive.
         known = results_about(problem)
-        key = _scores_at, *((name, measured[name][index].tobytes()) for name in inputs)
+        values = ((name, measured[name][index].tobytes()) for name in inputs)
+        key = _scores_at, id(problem.derived), *values
         if key not in known:
             known[key] = _scores_at(problem.derived, measured, names, index)
         for name, score in known[key].items():
