@@ -1,8 +1,10 @@
 """Check how good the settings are that ``tune="auto"`` finds, and print one table per check.
 
-    python validation/auto_tuning.py [regret] [scale] [remedies] [bursts] [asynchronous]
+    python validation/auto_tuning.py [regret] [rounds] [scale] [remedies] [bursts] [asynchronous]
 
 * ``regret`` compares 48 trials with 300 on two workloads, one of which has a target.
+* ``rounds`` compares searches for DiLoCo from three initial learning rates with the best point that
+  we know in their grid. The workload has sorted digits and leaves time for about ten rounds.
 * ``scale`` multiplies a convex loss by 1,000 and by 0.001, which should not matter.
 * ``remedies`` compares methods that are given by name with searches in which the remedy for a
   straggler is switched on or off by hand.
@@ -64,6 +66,28 @@ def regret():
             print(f"{title}: {trials} trials took {time.process_time() - start_s:.0f} CPU seconds")
         for method, small, large in zip(methods, *scores.values(), strict=True):
             print(f"  {method:8} {small:9.3g} {large:9.3g}  ratio {small / large:.2f}", flush=True)
+
+
+def rounds():
+    digits = {"kind": "digits", "partition": "label", "l2": 0.01, "batch_size": 8, "seed": 0}
+    compute = {"kind": "log_normal", "mean_s": 0.1, "sigma": 0.3}
+    cluster = {"compute": compute, "latency_factor": 10 / 3}
+    options = {"cluster": cluster, "stop": 40.0, "seeds": 5, "record": RECORD}
+
+    def error(method, tune=None):
+        problem = digits | {"dtype": "float32"}
+        (run,) = decentral.compare(problem, "demo_ring", [method], tune=tune, **options)
+        return final_error(run)
+
+    def sgd(learning_rate):
+        decay = {"kind": "linear", "unit": "budget", "final": 0.0}
+        return {"kind": "sgd", "learning_rate": learning_rate, "schedule": decay}
+
+    diloco = decentral.DiLoCo(sgd(0.177), 8.0, outer_momentum=0.5, rescale="realized_rate")
+    best = error((diloco, decentral.Rounds(round_s=0.907)))
+    for start in (0.125, 0.5, 1.0):
+        found = error(decentral.DiLoCo(sgd(start)), tune="auto")
+        print(f"from {start:5g} {found:9.3g} {best:9.3g}  ratio {found / best:.2f}", flush=True)
 
 
 def scale():
@@ -138,6 +162,7 @@ def asynchronous():
 
 
 if __name__ == "__main__":
-    checks = {check.__name__: check for check in (regret, scale, remedies, bursts, asynchronous)}
+    functions = (regret, rounds, scale, remedies, bursts, asynchronous)
+    checks = {check.__name__: check for check in functions}
     for name in sys.argv[1:] or checks:
         checks[name]()

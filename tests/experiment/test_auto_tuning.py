@@ -45,9 +45,22 @@ def test_the_search_finds_a_step_size_far_from_its_start(best):
     tried = []
     while len(tried) < 48:
         losses = list(map(loss, tried))
-        tried += scan_then_search(scan, [121, 7], (60, 0), tried, losses, 48 - len(tried))
+        tried += scan_then_search(scan, [121, 7], [(60, 0)], tried, losses, 48 - len(tried))
     assert len(set(tried)) == 48
     assert min(map(loss, tried)) <= 2
+
+
+@pytest.mark.parametrize("budget", [1, 8, 9, 16, 48])
+@pytest.mark.parametrize("best", [20, 60, 100])
+def test_every_budget_tries_the_second_start_and_repeats_no_trial(budget, best):
+    scan = Scan(steps_per_octave=2, shifts=[-np.arange(7)])
+    starts = [(60, 2), (60, 5), (60, 2)]
+    tried = []
+    while len(tried) < budget:
+        losses = [(point[0] - best) ** 2 for point in tried]
+        tried += scan_then_search(scan, [121, 7], starts, tried, losses, budget - len(tried))
+    assert len(set(tried)) == len(tried) == budget
+    assert any(point[1] == 5 for point in tried)
 
 
 @pytest.mark.parametrize("kind", ALGORITHMS)
@@ -287,6 +300,43 @@ def test_the_step_size_follows_the_step_factors_of_another_setting(tmp_path):
     runs = briefly_tuned({"mine": Magnified()}, tune=SPEC["tune"], out=tmp_path / "run")
     trials = [trial for trial in trials_of(runs)["mine"] if trial["gain"] > 1]
     assert max(trial["optimizer.learning_rate"] for trial in trials) < 1e-3
+
+
+NESTEROV = {"kind": "sgd", "learning_rate": 0.7, "momentum": 0.9, "nesterov": True}
+
+
+def outer_steps(folder, settings, **tune):
+    """Return the inner rate, the outer rate and the outer momentum of each trial of DiLoCo."""
+    diloco = decentral.DiLoCo(0.1, **settings)
+    runs = briefly_tuned([diloco], tune=SPEC["tune"] | tune, out=folder)
+    prefix = "outer_optimizer." if "outer_optimizer" in settings else "outer_"
+    keys = "optimizer.learning_rate", f"{prefix}learning_rate", f"{prefix}momentum"
+    return [tuple(trial[key] for key in keys) for trial in trials_of(runs)["diloco"]]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+def test_diloco_is_searched_alike_however_the_values_of_its_paper_are_given(tmp_path):
+    trials = outer_steps(tmp_path / "default", {})
+    assert {trial[1:] for trial in trials[:8]} == {(1.4, 0.5)}
+    assert [trial[1:] for trial in trials[8:12]] == [(0.7, 0.9)] * 2 + [(5.6, 0.5)] * 2
+    # The two trials of the long outer step enclose the best product of both rates in the scan.
+    product = 5.6 * np.sqrt(trials[10][0] * trials[11][0])
+    assert any(product == pytest.approx(1.4 * trial[0], rel=0.01) for trial in trials[:8])
+
+    typed = {"outer_learning_rate": 0.7, "outer_momentum": 0.9}
+    assert outer_steps(tmp_path / "typed", typed) == trials
+    assert outer_steps(tmp_path / "optimizer", {"outer_optimizer": NESTEROV}) == trials
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+def test_a_short_search_tries_the_outer_step_that_the_user_gave(tmp_path):
+    assert (0.1, 0.7, 0.9) in outer_steps(tmp_path / "short", {}, trials=8)
+    listed = outer_steps(tmp_path / "listed", {}, trials=8, learning_rate=[0.03, 0.1, 0.3])
+    assert (0.1, 0.7, 0.9) in listed
+    own = {"outer_learning_rate": 4.0, "outer_momentum": 0.3}
+    assert outer_steps(tmp_path / "own", own, trials=8)[0] == (0.1, 4.0, 0.3)
 
 
 @pytest.mark.slow
