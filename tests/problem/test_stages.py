@@ -107,7 +107,9 @@ def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
     expected = simulate(
         token_problem(1, accumulate=2), "complete", SGD(0.3, feedback=feedback), **options
     )
-    protocol = Pipeline("dfa", micro_batches=1) if method is DFA else Pipeline("backprop")
+    protocol = Pipeline("backprop", forward=1.0)
+    if method is DFA:
+        protocol = Pipeline("dfa", micro_batches=1, forward=1.0)
     # Every stage must finish the sixth batch. With DFA, the stages' work gives 8.14 s per batch.
     options["stop"] = 6 * (8.14 if method is DFA else 3 * n) + 0.5
     actual = simulate(token_problem(n, accumulate=2), "complete", method(0.3), protocol, **options)
@@ -121,7 +123,8 @@ def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
 @pytest.mark.xslow
 def test_a_flush_weights_its_batches_by_their_labels():
     task = token_problem(2, list(zip(TOKENS, LABELS, strict=True)))  # Python reads these samples.
-    result = simulate(task, "path", decentral.GPipe(0.3, accumulate=8), stop=34.0, record=LAST)
+    gpipe, protocol = decentral.GPipe(0.3, accumulate=8), Pipeline(forward=1.0)
+    result = simulate(task, "path", gpipe, protocol, stop=34.0, record=LAST)
     batches = [pipelined(task).batch(0, step) for step in range(8)]
 
     def loss(params):
@@ -228,7 +231,8 @@ def test_masks_frozen_stages_and_auxiliary_losses():
         stages=[first, second, third],
         output_loss=output_loss,
     )
-    result = simulate(task, "path", PETRA(0.1), Pipeline("backprop"), stop=9.5, record=LAST)
+    protocol = Pipeline("backprop", forward=1.0)
+    result = simulate(task, "path", PETRA(0.1), protocol, stop=9.5, record=LAST)
     (batch,), key = pipelined(task).batch(0, 0)
     gradient, _ = jax.jit(jax.grad(loss, has_aux=True))(params, None, batch, key, LAYERS[2])
     assert_close(result.model(), jax.tree.map(lambda x, g: x - 0.1 * g, params, gradient))
