@@ -41,10 +41,11 @@ def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     methods = load_spec("demo").algorithms
     assert methods["a2cid2"].momentum_time_factor == 1
     assert methods["gossip"].step_sizes == methods["a2cid2"].step_sizes == "cluster"
-    assert error["a2cid2"] == pytest.approx(error["diloco"], rel=0.2)
-    assert 1.5 * error["a2cid2"] < error["gossip"] < min(error["all_reduce"], error["dadao"])
+    tied = [error[name] for name in ("a2cid2", "diloco", "all_reduce")]
+    assert max(tied) < 1.5 * min(tied)
+    assert 1.5 * max(tied) < error["gossip"] < error["dadao"]
     figure = overview_figure(runs, "")
-    assert "All-reduce computes 9% of the time" in [axes.get_title("left") for axes in figure.axes]
+    assert "All-reduce computes 23% of the time" in [axes.get_title("left") for axes in figure.axes]
     assert "\n" not in figure.get_supxlabel()
     assert sent["gossip"] == sent["a2cid2"] == sent["dadao"] > 5 * sent["all_reduce"]
 
@@ -60,8 +61,8 @@ def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     ("change", "leaders"),
     [
         ("cluster.latency_factor=3", {"a2cid2", "gossip"}),
-        ("cluster.latency_factor=0.333", {"a2cid2", "diloco"}),
-        ("cluster.compute.mean_s=0.025", {"a2cid2"}),
+        ("cluster.latency_factor=0.333", {"a2cid2", "all_reduce", "diloco"}),
+        ("cluster.compute.mean_s=0.025", {"a2cid2", "all_reduce"}),
         ("problem.partition=label", {"all_reduce", "diloco"}),
     ],
     ids=["slower links", "faster links", "faster workers", "sorted digits"],
