@@ -14,6 +14,7 @@
 
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 
@@ -26,6 +27,7 @@ CLUSTER = decentral.Cluster(
     speeds=tuple(np.linspace(0.6, 1.4, 8).tolist()), links=decentral.Links(latency_s=0.2)
 )
 RECORD = decentral.Record(count=2, workers=0)
+DEMO_RING = Path(__file__).parents[1] / "topologies/demo_ring.gml"
 
 
 def final_error(result):
@@ -76,7 +78,7 @@ def rounds():
 
     def error(method, tune=None):
         problem = digits | {"dtype": "float32"}
-        (run,) = decentral.compare(problem, "demo_ring", [method], tune=tune, **options)
+        (run,) = decentral.compare(problem, DEMO_RING, [method], tune=tune, **options)
         return final_error(run)
 
     def sgd(learning_rate):

@@ -2,8 +2,7 @@
 
     python -m validation.readme_controls [PART ...]
 
-The parts are demo, protocols, baselines, throughput and optical. Each takes at most ten
-CPU minutes.
+The parts are demo, protocols, throughput and optical. Each takes at most ten CPU minutes.
 """
 
 import sys
@@ -34,7 +33,6 @@ def demo():
     print_demo("cluster.latency_factor=0.333")
     print_demo("problem.partition=label")
     print_demo(
-        "algorithm.all_reduce.protocol.kind=all_reduce",
         "algorithm.all_reduce.protocol.collective=ring_by_rank",
         "algorithm.diloco.protocol.collective=ring_by_rank",
     )
@@ -48,35 +46,14 @@ def protocols():
     grid = {"learning_rate": [0.1, 0.3, 0.9, 2.7], "momentum_time_factor": [1.0, 2.0, 4.0]}
     print_errors(Point("iid", 10 / 3), blocking, grid)
     print_errors(Point("iid", 1 / 30, 0.3), {"Poisson": (a2cid2, decentral.Poisson())}, grid)
+    # With four exchanges per gradient, A2CiD2 sends as many bytes as R-FAST.
+    frequent = {"four exchanges": (a2cid2, decentral.Poisson(exchanges_per_time_unit=4.0))}
+    grid = {"learning_rate": [0.25, 0.5, 1.0], "momentum_time_factor": [1.0, 2.8, 8.0, 22.0]}
+    for partition in ("iid", "label"):
+        print_errors(Point(partition, 10 / 3), frequent, grid)
     pairwise = {"pairwise tracking": (decentral.GradientTracking(SGD), decentral.Poisson())}
     for partition in ("iid", "label"):
         print_errors(Point(partition, 1), pairwise, {"auto": True})
-
-
-def baselines():
-    """Give all-reduce and DiLoCo further trials."""
-    nesterov = decentral.SGD(SGD | {"nesterov": True, "momentum": 0.5}, rescale="realized_rate")
-    all_reduce = {"all-reduce": (nesterov, decentral.AllReduce(batches="speed", per_round=60))}
-    grid = {"learning_rate": [1.4, 2.0, 2.8, 4.0, 5.7, 8.0], "momentum": [0.3, 0.5, 0.7, 0.8]}
-    print_errors(Point("iid", 1), all_reduce, grid)
-    grid = {
-        "learning_rate": [0.35, 0.7, 1.4],
-        "outer_learning_rate": [1.0, 1.4, 2.0, 4.0],
-        "outer_momentum": [0.0, 0.5],
-    }
-    diloco = decentral.DiLoCo(SGD, rescale="realized_rate")
-    rounds_s = {
-        Point("iid", 10): (2.6, 3.3, 10.0),
-        Point("iid", 10 / 3): (1.76, 3.2, 6.6),
-        Point("label", 10 / 3): (1.0,),
-        Point("label", 10): (0.9, 3.3),
-    }
-    for point, lengths_s in rounds_s.items():
-        methods = {
-            f"rounds of {round_s} s": (diloco, decentral.Rounds(round_s=round_s))
-            for round_s in lengths_s
-        }
-        print_errors(point, methods, grid)
 
 
 def print_prices(spec, algorithms, *overrides):
@@ -107,7 +84,7 @@ def optical():
 
 
 if __name__ == "__main__":
-    parts = (demo, protocols, baselines, throughput, optical)
+    parts = (demo, protocols, throughput, optical)
     controls = {control.__name__: control for control in parts}
     for name in sys.argv[1:] or controls:
         controls[name]()

@@ -492,15 +492,25 @@ def test_the_figure_on_latency_shows_what_the_readme_says():
         {line.get_label(): line.get_ydata() for line in axes.lines} for axes in panels
     )
     paper, tuned = "A2CiD2 with its paper's momentum", "A2CiD2 with our tuned momentum"
+    directed = "R-FAST with our directed weights"
     for errors in (latency, bandwidth, by_label):
-        assert [len(curve) for curve in errors.values()] == [3] * 7
+        assert [len(curve) for curve in errors.values()] == [3] * 8
+
+    def wins(errors, *names):
+        """Return at which points all named methods are clearly ahead of all others."""
+        others = [curve for name, curve in errors.items() if name not in names]
+        return 1.5 * np.max([errors[name] for name in names], axis=0) < np.min(others, axis=0)
 
     is_slow = panels[0].lines[0].get_xdata() > 80
-    assert np.array_equal(1.5 * latency[paper] < latency["DiLoCo"], is_slow)
-    assert np.array_equal(latency[tuned], np.min(list(latency.values()), axis=0))
-    assert np.array_equal(bandwidth["DiLoCo"], np.min(list(bandwidth.values()), axis=0))
-    assert np.all(by_label["DiLoCo"] < 1.5 * np.min(list(by_label.values()), axis=0))
+    assert wins(latency, directed)[is_slow].all()
+    assert wins(by_label, directed)[is_slow].all()
+    assert wins(bandwidth, "DiLoCo", "All-reduce")[-1]
+    assert np.array_equal(1.5 * latency[tuned] < latency["DiLoCo"], is_slow)
+    assert not np.any(1.5 * latency[paper] < latency["DiLoCo"])
+    for errors in (bandwidth, by_label):
+        assert np.all(errors["DiLoCo"] < np.minimum(errors[paper], errors[tuned]))
     assert np.all(3 * by_label[tuned] < by_label[paper])
+    assert {len(entries) for entries in script.LISTS.values()} == {12}
 
     for row in map(json.loads, script.TABLE.read_text().splitlines()):
         assert row[script.ERROR]["half_width"] < row[script.ERROR]["mean"] / 2
