@@ -50,17 +50,23 @@ def test_the_search_finds_a_step_size_far_from_its_start(best):
     assert min(map(loss, tried)) <= 2
 
 
-@pytest.mark.parametrize("budget", [1, 8, 9, 16, 48])
+@pytest.mark.parametrize("budget", [2, 8, 10, 16, 48])
 @pytest.mark.parametrize("best", [20, 60, 100])
-def test_every_budget_tries_the_second_start_and_repeats_no_trial(budget, best):
+@pytest.mark.parametrize("further", [(5, 2), (2, 5), (5, 5)])
+def test_a_search_tries_a_further_start_and_repeats_no_trial(budget, best, further):
     scan = Scan(steps_per_octave=2, shifts=[-np.arange(7)])
-    starts = [(60, 2), (60, 5), (60, 2)]
+    starts = [(60, position) for position in (2, *further)]
     tried = []
     while len(tried) < budget:
         losses = [(point[0] - best) ** 2 for point in tried]
         tried += scan_then_search(scan, [121, 7], starts, tried, losses, budget - len(tried))
     assert len(set(tried)) == len(tried) == budget
     assert any(point[1] == 5 for point in tried)
+
+
+def test_every_value_needs_a_step_factor():
+    with raises_invalid("Choices.step_factors"):
+        Choices((1.0, 2.0, 4.0), start=1.0, step_factors=(1.0, 0.5))
 
 
 @pytest.mark.parametrize("kind", ALGORITHMS)
@@ -335,8 +341,8 @@ def test_a_short_search_tries_the_outer_step_that_the_user_gave(tmp_path):
     assert (0.1, 0.7, 0.9) in outer_steps(tmp_path / "short", {}, trials=8)
     listed = outer_steps(tmp_path / "listed", {}, trials=8, learning_rate=[0.03, 0.1, 0.3])
     assert (0.1, 0.7, 0.9) in listed
-    own = {"outer_learning_rate": 4.0, "outer_momentum": 0.3}
-    assert outer_steps(tmp_path / "own", own, trials=8)[0] == (0.1, 4.0, 0.3)
+    unusual = {"outer_learning_rate": 30.0, "outer_momentum": 0.35}
+    assert outer_steps(tmp_path / "unusual", unusual, trials=8)[0] == (0.1, 30.0, 0.35)
 
 
 @pytest.mark.slow
