@@ -266,14 +266,21 @@ def compare_at(point, methods, **options):
     )
 
 
-def best_of_list(point, entries):
-    """Return the entry with the lowest mean error on the tuning seeds, and that error."""
-    methods = {f"entry {k}": entry.method_at(point) for k, entry in enumerate(entries)}
+def tuning_error(point, entry):
+    """Return an entry's mean error on the tuning seeds, or infinity if the entry fails."""
     with warnings.catch_warnings():  # The best settings for one point may diverge at another.
         warnings.simplefilter("ignore", decentral.RunWarning)
-        runs = compare_at(point, methods, seeds=TUNING_SEEDS)
-    errors = np.nan_to_num([run.metrics[ERROR][:, -1].mean() for run in runs], nan=np.inf)
-    return entries[errors.argmin()], errors.min()
+        try:
+            (run,) = compare_at(point, [entry.method_at(point)], seeds=TUNING_SEEDS)
+        except decentral.InvalidInput:  # On your network, a round may be too short for a worker.
+            return np.inf
+    return np.nan_to_num(run.metrics[ERROR][:, -1].mean(), nan=np.inf, posinf=np.inf)
+
+
+def best_of_list(point, entries):
+    """Return the entry with the lowest mean error on the tuning seeds, and that error."""
+    errors = [tuning_error(point, entry) for entry in entries]
+    return entries[np.argmin(errors)], min(errors)
 
 
 def row_of(point, runs, settings):
