@@ -183,8 +183,10 @@ def check_convergence(outcome: Outcome) -> None:
         error = outcome.relative_error(coordinates)
         if error < (0.2 if is_lossy else 1e-4):
             continue
-        # A slow run must at least make clear progress in five times the time.
-        longer = Outcome(replace(run, stop=5 * outcome.result.metrics["time_s"][0, -1]))
+        # A slow run must at least make clear progress in five times the time. A burst of losses
+        # can cut the graph for dozens of rounds, so such runs get longer.
+        factor = 25 if "burst_start" in faults else 5
+        longer = Outcome(replace(run, stop=factor * outcome.result.metrics["time_s"][0, -1]))
         limit = error / 3 if error < 0.3 else 0.9 * min(error, 1)
         assert longer.relative_error(coordinates) < max(limit, 1e-4) or longer.result.warnings
 
@@ -240,7 +242,9 @@ def test_pairwise_gossip_is_stable_and_converges_or_warns(draw):
     check_run(outcome)
 
 
-@pytest.mark.law(ON_CLUSTERS - PIPELINES - MAIN - {"demo", "halos"}, count=4)
+@pytest.mark.law(
+    ON_CLUSTERS - PIPELINES - MAIN - {"demo", "halos"}, count=4, kept=[("lt_admm", 149)]
+)
 def test_any_other_method_converges_or_warns(draw):
     check_run(first_accepted(draw))
 
