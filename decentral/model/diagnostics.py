@@ -15,7 +15,7 @@ from decentral.algorithm import Algorithm, DiLoCo
 from decentral.algorithm.base import has_inbox, optimizers_of, settings_of
 from decentral.model.base import Model
 from decentral.model.evaluation import LONG_BATCHES, LONG_FLOPS, PASSES_PER_GRADIENT
-from decentral.model.state import ModelStateRule, averaging_weights, warm_up_factors
+from decentral.model.state import ModelStateRule
 from decentral.optimizer.iterates import nodes_of
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.simulation.diagnostics.before_events import broadcasts
@@ -150,20 +150,13 @@ def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
 
     Each worker counts its forward passes, and averages this count with every one that it receives.
     ``stale`` uses the sender's count when the message left, and ``fresh`` its count when the
-    message arrives. An inbox keeps both counts of each neighbor, and mixes them before a pass.
+    message arrives. An inbox weakens old messages, so it keeps over half of the pace.
     """
-    if RECEIVE not in events.ops:
+    if RECEIVE not in events.ops or has_inbox(setup.algorithms[0]):
         return 1.0
     # The first events suffice for an estimate.
     trace = events if isinstance(events, Trace) else next(events.windows()).trace
     counts = np.zeros((trace.total_workers, 2))  # The columns are `stale` and `fresh`.
-    uses_inbox = has_inbox(setup.algorithms[0])
-    weights = neighbors = heard = np.zeros(0)
-    if uses_inbox:
-        algorithms: Any = setup.algorithms
-        weights = np.concatenate([averaging_weights(a.port_weights.values) for a in algorithms])
-        neighbors = np.concatenate([each.neighbors for each in setup.known_environments])
-        heard = np.zeros((*neighbors.shape, 2))
     in_flight: dict[tuple[int, int], tuple[int, float]] = {}
     examined = slice(_EXAMINED_EVENTS)
     for code, operands in zip(
@@ -177,15 +170,8 @@ def _pace_of_statistics(events: Trace | Stream, setup: Setup) -> float:
             in_flight[message_key] = (worker, counts[worker, 0])
         elif op.name == RECEIVE.name and message_key in in_flight:
             sender, sent_count = in_flight.pop(message_key)
-            arrived = sent_count, counts[sender, 1]
-            if not uses_inbox:
-                counts[worker] = (counts[worker] + arrived) / 2
-            else:
-                heard[worker, neighbors[worker] == sender % trace.n_workers] = arrived
+            counts[worker] = (counts[worker] + (sent_count, counts[sender, 1])) / 2
         elif op.gradients and not op.is_group:
-            if uses_inbox:
-                factors = warm_up_factors(counts[worker], heard[worker])
-                counts[worker] += weights[worker] @ (factors * (heard[worker] - counts[worker]))
             counts[worker] += 1
     stale, fresh = counts.sum(0)
     return stale / fresh if fresh else 1.0

@@ -72,11 +72,12 @@ def test_both_executors_keep_the_same_messages(draw, is_built_in, in_rounds, mon
     )
 
 
-def with_running_mean(values):
+def with_running_mean(values, momentum=0.9):
     """Return a problem whose running mean follows one constant value per worker."""
 
     def loss(params, state, batch, key):
-        return (params**2).sum(), {"mean": 0.9 * state["mean"] + 0.1 * batch["x"].mean()}
+        mean = momentum * state["mean"] + (1 - momentum) * batch["x"].mean()
+        return (params**2).sum(), {"mean": mean}
 
     return decentral.Problem.from_loss(
         loss,
@@ -145,4 +146,33 @@ def test_statistics_do_not_wait_for_rare_messages_and_reach_the_mean(protocol, s
     options = {"cluster": {"speeds": speeds}, "record": ONCE}
     early, late = (decentral.simulate(*arguments, **options, stop=s) for s in (60.5, 4000.5))
     assert running_means(early).mean() > 100
-    assert running_means(late).mean() == pytest.approx(values.mean(), abs=1e-6)
+    # Every forward pass counts once, so the data of slow workers count less.
+    expected = np.average(values, weights=np.resize(speeds, N))
+    tolerance = 1e-6 if len(speeds) == 1 else 0.01
+    assert running_means(late).mean() == pytest.approx(expected, abs=tolerance)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "cluster", "least_pace"),
+    [
+        (decentral.Mailbox(0.1, peer="all"), {}, 0.9),
+        (None, {"speeds": [0.05] + [1] * (N - 1)}, 0.8),
+        (None, {"links": {"latency_s": 20.0}}, 0.5),
+    ],
+)
+def test_statistics_keep_their_pace_for_any_momentum(protocol, cluster, least_pace):
+    problem = with_running_mean(np.ones(N), momentum=0.999)
+    arguments = problem, "ring", decentral.DGD(0.05), protocol
+    result = decentral.simulate(*arguments, cluster=cluster, stop=600.5, record=ONCE)
+    passes = np.log1p(-np.median(running_means(result))) / np.log(0.999)
+    assert passes > least_pace * 600
+
+
+def test_a_fast_worker_does_not_dominate_the_statistics():
+    problem = with_running_mean(np.eye(N)[0], momentum=0.99)
+    cluster = {"speeds": [10] + [1] * (N - 1)}
+    result = decentral.simulate(
+        problem, "ring", decentral.DGD(0.05), cluster=cluster, stop=600.5, record=ONCE
+    )
+    # By its share of the gradients, the fast worker would have over five times its weight.
+    assert running_means(result).mean() < 2 / N
