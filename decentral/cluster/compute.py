@@ -22,9 +22,9 @@ import numpy as np
 from scipy.special import gammaincinv, ndtri
 
 from decentral._internal import files
-from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.devices import device
 from decentral.cluster.limits import LONGEST_NS
+from decentral.cluster.quantities import with_tuples
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.errors import Conflict, InvalidInput, check_number
 
@@ -425,7 +425,7 @@ class RecordedTimes(ComputeModel):
             raise Conflict("cluster.compute.path", message, self.path)
         if not isinstance(self.path, str | os.PathLike | None):
             raise InvalidInput("cluster.compute.path", self.path, "the path of a file")
-        object.__setattr__(self, "values", as_tuples(self.values))
+        object.__setattr__(self, "values", with_tuples(self.values))
         _ = self.log  # Report an invalid log now.
 
     @cached_property

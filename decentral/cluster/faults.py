@@ -13,8 +13,8 @@ from typing import ClassVar, Literal, get_args
 
 import numpy as np
 
-from decentral._internal.config.kinds import as_tuples
 from decentral.cluster.limits import LONGEST_NS, check_draws, to_ns
+from decentral.cluster.quantities import with_tuples
 from decentral.cluster.random_streams import Purpose, uniforms
 from decentral.errors import (
     InvalidInput,
@@ -66,6 +66,10 @@ def _merged(intervals: np.ndarray) -> np.ndarray:
     follows_gap = np.concatenate([[True], intervals[1:, 0] > ends[:-1]])
     last = np.append(np.flatnonzero(follows_gap)[1:] - 1, len(intervals) - 1)
     return np.stack([intervals[follows_gap, 0], ends[last]], axis=1)
+
+
+def _as_whole(number: object) -> object:
+    return int(number) if isinstance(number, float) and number.is_integer() else number
 
 
 def _check_interval(name: str, entry: tuple, from_s: float, until_s: float) -> None:
@@ -194,24 +198,29 @@ class Faults:
                 raise InvalidInput("cluster.faults.down_s", self.down_s, "a finite number", advice)
         check_number("cluster.faults.down_s", self.down_s, 0, math.inf)
 
-        for outage in self._as_triples("down", "(worker, from_s, until_s)"):
+        for outage in self._as_triples("down", "(worker, from_s, until_s)", 0):
             worker, from_s, until_s = outage
             check_integer("cluster.faults.down", worker, 0)
             _check_interval("cluster.faults.down", outage, from_s, until_s)
-        for partition in self._as_triples("partitions", "(from_s, until_s, k)"):
+        for partition in self._as_triples("partitions", "(from_s, until_s, k)", 2):
             from_s, until_s, boundary = partition
             check_integer("cluster.faults.partitions", boundary, 1)
             _check_interval("cluster.faults.partitions", partition, from_s, until_s)
         if self.on_return is not None:
             check_choice("cluster.faults.on_return", self.on_return, ON_RETURN)
 
-    def _as_triples(self, field: str, layout: str) -> tuple[tuple, ...]:
+    def _as_triples(self, field: str, layout: str, worker_column: int) -> tuple[tuple, ...]:
         """Convert a field to a tuple of triples, and return it."""
-        rows = as_tuples(getattr(self, field))
+        rows = with_tuples(getattr(self, field))
         if not isinstance(rows, tuple) or not all(
             isinstance(row, tuple) and len(row) == 3 for row in rows
         ):
             raise InvalidInput(f"cluster.faults.{field}", rows, f"a list of tuples {layout}")
+        # The workers' numbers are floats if they share an array with times.
+        rows = tuple(
+            (*row[:worker_column], _as_whole(row[worker_column]), *row[worker_column + 1 :])
+            for row in rows
+        )
         object.__setattr__(self, field, rows)
         return rows
 

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from decentral.cluster.quantities import convert_fields
+
 
 @dataclasses.dataclass(frozen=True)
 class Prices:
@@ -34,6 +36,9 @@ class Prices:
     kg_co2_per_kwh: float | None = None
     pue: float = 1.0
     load_power_w: float | None = None
+
+    def __post_init__(self) -> None:
+        convert_fields("cluster.prices", self)
 
     def of_workers(self, workers: Sequence[int] | np.ndarray, devices: Sequence[int]) -> Prices:
         """Return the prices of a cluster of only some workers, each with a number of devices."""

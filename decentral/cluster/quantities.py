@@ -6,6 +6,8 @@ import dataclasses
 import re
 from typing import Any
 
+import numpy as np
+
 from decentral.errors import InvalidInput
 
 FIBER_KM_PER_S = 200_000.0
@@ -74,8 +76,19 @@ def without_units(name: str, value: Any) -> Any:
 
 
 def convert_fields(name: str, instance: Any) -> None:
-    """Apply :func:`without_units` to the latencies and bandwidths of a frozen dataclass."""
+    """Convert a frozen dataclass's lists and arrays to tuples, and apply :func:`without_units`."""
     for field in dataclasses.fields(instance):
+        value = with_tuples(getattr(instance, field.name))
         if field.name.endswith(("latency_s", "bytes_per_s")):
-            value = without_units(f"{name}.{field.name}", getattr(instance, field.name))
-            object.__setattr__(instance, field.name, value)
+            value = without_units(f"{name}.{field.name}", value)
+        object.__setattr__(instance, field.name, value)
+
+
+def with_tuples(value: Any) -> Any:
+    """Return a value with tuples in place of its lists and NumPy arrays, at any depth."""
+    if isinstance(value, np.ndarray):
+        value = value.tolist()
+    if type(value) not in (list, tuple):
+        return value
+    is_flat = {list, tuple, np.ndarray}.isdisjoint(map(type, value))
+    return tuple(value if is_flat else map(with_tuples, value))
