@@ -383,8 +383,18 @@ def test_the_price_is_the_sum_of_the_fees_for_devices_and_traffic():
     assert "fee" not in report.table()
     assert "device fee" in report.table(why=True)
 
-    plan = cost.plan(spec, algorithms=["all_reduce"])
+    # On these fast links, the plan uses both sites, and so pays for traffic.
+    site = {"device": "H100-SXM", "workers": 1}
+    cluster = {
+        "sites": {"east": site, "west": site},
+        "links": {"latency_s": 0.001, "bandwidth_bytes_per_s": 1e10},
+        "model": "125m",
+        "tokens": 1e10,
+        "prices": prices,
+    }
+    plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
     values = plan.data()["algorithms"][name]
+    assert values["lowest_traffic_fee"] > 0
     fees = values["lowest_device_fee"] + values["lowest_traffic_fee"]
     assert values["lowest_price"] == pytest.approx(fees)
     assert "traffic fee" not in plan.table()

@@ -307,6 +307,26 @@ def test_each_stage_takes_the_time_of_its_own_workload(compute):
     assert second / first == pytest.approx(4 * 3 / 2, rel=0.01)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "compute", [DeviceTime("A100-SXM4-40GB", efficiency=1e-6), MeasuredTime(measured_s=1.0)]
+)
+def test_the_time_of_a_whole_gradient_is_divided_among_stages_with_given_passes(compute):
+    default, given = (
+        simulate(
+            mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)]),
+            "path",
+            PETRA(0.01),
+            protocol,
+            cluster=Cluster(compute),
+            stop=StopAtGradients(3),
+            record=LAST,
+        )
+        for protocol in (Pipeline("backprop"), Pipeline("backprop", forward=1.0))
+    )
+    np.testing.assert_array_equal(given.trace.time_s, default.trace.time_s)
+
+
 @pytest.mark.xslow
 def test_a_pipeline_queues_for_an_optical_unit():
     algorithm = DFA(0.1, feedback={"matrix": "optical"})
