@@ -51,7 +51,7 @@ def converted(
     )  # type: ignore[call-overload]
 
 
-def _is_static(field: dataclasses.Field) -> bool:
+def is_static_field(field: dataclasses.Field) -> bool:
     """Return whether a dataclass field stays a Python value instead of being traced by JAX."""
     if "static" in field.metadata:
         return field.metadata["static"]
@@ -90,8 +90,8 @@ def pytree(cls: Class) -> Class:
     """
     cls = dataclasses.dataclass(frozen=True)(cls)
     fields = dataclasses.fields(cls)
-    traced_names = [field.name for field in fields if not _is_static(field)]
-    static_names = [field.name for field in fields if _is_static(field)]
+    traced_names = [field.name for field in fields if not is_static_field(field)]
+    static_names = [field.name for field in fields if is_static_field(field)]
 
     def flatten(instance):
         children = [

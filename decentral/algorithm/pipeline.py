@@ -97,7 +97,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
 
     @property
     def _steps_at_once(self) -> bool:
-        return self.accumulate == 1 and not self.steps_jointly
+        has_own_step = type(self).step is not StageAlgorithm.step
+        return self.accumulate == 1 and not (self.steps_jointly or has_own_step)
 
     def eval_params(self, state: StageState) -> PyTree:
         return self.optimizer.eval_params(state.x, state.optimizer)

@@ -161,6 +161,80 @@ def test_the_values_of_the_initial_parameters_are_an_input(tmp_path):
         call(tmp_path, initial=-np.ones(2))
 
 
+@pytest.mark.parametrize("setting", ["extra_steps", "limit"])
+def test_code_that_only_a_later_trial_reaches_is_an_input(tmp_path, monkeypatch, setting):
+    @decentral.pytree
+    class Optional(Gossip):
+        extra_steps: int = 0
+        limit: float = decentral.static(default=0.0)
+
+        def update(self, state, gradient, key):
+            if self.extra_steps or self.limit:
+                gradient = CODE["update"] * gradient
+            return super().update(state, gradient, key)
+
+        def search_space(self, gradients):
+            start = getattr(self, setting)
+            choices = decentral.algorithm.Choices((start, start + 1), start)
+            return {"optimizer.learning_rate": decentral.algorithm.StepSize(0.05), setting: choices}
+
+    options = {"algorithms": [Optional(0.05)], "tune": {"auto": True, "trials": 2, "seeds": 1}}
+    call(tmp_path / "first", **options)
+    monkeypatch.setitem(CODE, "update", 0.5)
+    assert is_computed(tmp_path / "first", tmp_path, **options)
+
+
+def test_a_long_list_runs_in_equal_batches_of_one_program_and_resumes(tmp_path, monkeypatch):
+    tuning = importlib.import_module("decentral.experiment.tuning.search")
+    run_to_end = tuning.run_to_end
+    batches = []
+
+    def run_trials(simulation, **options):
+        batches.append(simulation.executor)
+        if len(batches) == 2:
+            raise KeyboardInterrupt
+        run_to_end(simulation, **options)
+
+    def scores(folder, rates):
+        call(tmp_path / folder, tune={"learning_rate": rates, "seeds": 1})
+        (entry,) = json.loads((tmp_path / folder / "tuning.json").read_text())[
+            "algorithms"
+        ].values()
+        return [trial["score"] for trial in entry["trials"]]
+
+    rates = np.geomspace(0.001, 0.1, 35).tolist()
+    expected = scores("short", rates[::4] + rates[-1:])
+    monkeypatch.setattr(tuning, "run_to_end", run_trials)
+    with pytest.raises(KeyboardInterrupt):
+        scores("long", rates)
+    ours = scores("long", rates)
+    assert len(ours) == 35
+    assert ours[::4] + ours[-1:] == pytest.approx(expected, rel=1e-9)
+    assert [executor.layout.n_seeds for executor in batches] == [12] * 4
+    assert len({(executor.program, executor.shapes) for executor in batches[2:]}) == 1
+
+
+def test_trials_run_in_smaller_batches_if_memory_is_short(tmp_path, monkeypatch):
+    tuning = importlib.import_module("decentral.experiment.tuning.search")
+    memory = importlib.import_module("decentral.simulation.memory")
+    run_to_end = tuning.run_to_end
+    batches = []
+
+    def run_trials(simulation, **options):
+        batches.append((simulation.executor.name, simulation.layout.n_seeds))
+        run_to_end(simulation, **options)
+
+    def require_memory(bytes_by_purpose, advice):
+        if "the state of 16 workers" in bytes_by_purpose:
+            raise decentral.errors.Conflict("memory", advice)
+        return 0.0
+
+    monkeypatch.setattr(tuning, "run_to_end", run_trials)
+    monkeypatch.setattr(memory, "require_memory", require_memory)
+    call(tmp_path, tune={"learning_rate": [0.01, 0.02, 0.03, 0.04], "seeds": 1})
+    assert batches == [("batched", 2)] * 2
+
+
 def test_the_code_of_each_kind_of_group_event_is_an_input(tmp_path, monkeypatch):
     @decentral.pytree
     class Warmed(decentral.DPU):

@@ -637,7 +637,7 @@ class Pipeline(NodeProtocol):
                     _both_ways(first * stages + stage, second * stages + stage, size), "exchange"
                 )
                 for (first, second), (stage, size) in itertools.product(
-                    pairs.tolist(), enumerate(stage_bytes)
+                    pairs.tolist(), enumerate(costs.gossip_bytes or stage_bytes)
                 )
             ]
             for pairs in edge_matchings(len(replicas), np.array(replicas.edges))
