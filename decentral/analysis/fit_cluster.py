@@ -136,7 +136,7 @@ def _resampled(times_s: list[np.ndarray]) -> np.ndarray:
 
 def _gradient_times_s(trace: Trace) -> list[np.ndarray]:
     """Return the durations in seconds of the completed gradients, as one array per worker."""
-    is_gradient = where(trace, lambda op: op.ends_computation and (op.gradients or op.messages))
+    is_gradient = where(trace, lambda op: op.ends_computation and (op.gradients or op.sends))
     _, entry = members(trace, np.flatnonzero(where(trace, lambda op: op.is_reduction)))
     duration_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
     workers = np.append(trace.operands[is_gradient, 0], trace.groups.sender[entry])

@@ -201,9 +201,8 @@ class RoundsLeader(Leader):
         job = self.job
         requirements = self.requirements
         self.common_state = job.environment.shares_state
-        kind = "gather" if requirements.gathered else self.protocol.collective
         self.collective = Collective(
-            job.environment, kind, job.environment.costs.message_bytes, job.seed
+            job.environment, self.protocol.collective, job.environment.costs.message_bytes, job.seed
         )
         self.queue = CollectiveQueue(requirements.delay_steps, requirements.local_steps)
 

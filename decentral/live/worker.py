@@ -435,11 +435,15 @@ class Worker(Holder):
     def restore(self, how: str, sources: list[int], then: Callable[[bool], None]) -> None:
         """Restore the state after an outage, and call ``then(was_copied)``.
 
-        ``how`` is ``"keep"``, ``"reset"`` (to the initial state) or ``"copy"`` (from the first of
-        ``sources`` that has a state).
+        ``how`` is ``"keep"``, ``"reset"`` (to the initial state) or ``"copy"`` (from the nearest
+        of ``sources`` that has a state).
         """
         self.stateless |= how == "reset"
-        self._sources = list(sources) if how == "copy" else []
+        self._sources = []
+        if how == "copy":
+            self._sources = sorted(
+                sources, key=lambda source: self._downloads.uncontended_ns(source, self.number)
+            )
         self._after_restore = then
         self._ask_source()
 

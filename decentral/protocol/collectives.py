@@ -2,7 +2,7 @@
 
 The *schedule* of an all-reduce says which worker sends which bytes to which other worker, for
 example along a ring or a tree. Runs, ``decentral cost`` and ``decentral plan`` all take it from
-:func:`fastest_schedule`.
+:func:`fastest_schedule`. Protocols never call that function, and ask :class:`Collective` instead.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence
+from functools import cached_property, partial
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
@@ -72,12 +73,16 @@ def check_times(collective_s: float | None, optimizer_s: float) -> None:
     check_number("protocol.optimizer_s", optimizer_s, 0, LONGEST_NS / 2e9)
 
 
-def _busy_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
-    """Return how long each resource of each link is busy if all ``links`` carry one message."""
+def _busy_ns(table: LinkTable, links: np.ndarray, counts: np.ndarray | None = None) -> np.ndarray:
+    """Return how long each resource of each link is busy if ``links`` carry ``counts`` messages.
+
+    By default, each link carries one message.
+    """
     # Resource 0 now stands for every unlimited one.
     resources = table.resources[links] - NO_RESOURCE
     alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
-    return (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
+    weights = None if counts is None else counts.repeat(resources.shape[1])
+    return (np.bincount(resources.ravel(), weights, len(alone_ns)) * alone_ns)[resources]
 
 
 def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
@@ -118,11 +123,15 @@ class CollectiveSchedule(NamedTuple):
     """The messages of one collective, and the time that they take.
 
     Attributes:
-        name: "ring", "ring by rank", "ring of sites", "tree" or "all-gather".
+        name: "ring", "ring by rank", "ring of sites", or "tree". The names of all-gathers begin
+            with "all-gather".
         duration_ns: The time until every member has the result.
         source: The sender on each link, shape ``(links,)``.
         target: The receiver on each link, shape ``(links,)``.
         sent_bytes: The total bytes on each link without retransmissions, shape ``(links,)``.
+        streaming_ns: The time from the first to the last byte of the result at a member.
+        lead_ns: The time by which each member has the result before the last one, in the order of
+            the ranks. It is a single 0 if all members have the result at the end.
     """
 
     name: str
@@ -130,6 +139,8 @@ class CollectiveSchedule(NamedTuple):
     source: np.ndarray
     target: np.ndarray
     sent_bytes: np.ndarray
+    streaming_ns: float = 0.0
+    lead_ns: np.ndarray | float = 0.0
 
 
 def _sites_of(links: LinkModel, members: np.ndarray) -> np.ndarray:
@@ -150,6 +161,8 @@ def fastest_schedule(
     seed: int,
     kind: str,
     general_loss: float = 0.0,
+    *,
+    gathers: bool = False,
 ) -> CollectiveSchedule:
     """Return the fastest schedule of a kind among k workers.
 
@@ -165,8 +178,10 @@ def fastest_schedule(
       lines, or it is a binary tree, or two binary trees carry half of the bytes each.
     * ``auto`` is the fastest of the ring, the tree, and a ring of sites that first reduce their
       own data.
-    * ``gather`` is an all-gather of messages that cannot be summed in transit. Every member passes
-      k - 1 whole messages to the next one.
+
+    With ``gathers``, the messages cannot be summed in transit, and every member receives all of
+    them. In a ring, each member passes k - 1 whole messages to the next one. In a tree, each member
+    sends the messages of its subtree to its parent, and receives all the others from it.
 
     A collective that leaves a node is no faster than the links' measured bus bandwidth allows.
 
@@ -181,7 +196,7 @@ def fastest_schedule(
     # The layout, the events and the notes of one estimate all ask for the same schedule. A link
     # model of the user's need not be hashable.
     search = cached_per_call(_search) if type(links) in LINKS.values() else _search
-    return search(links, tuple(members.tolist()), message_bytes, seed, kind, general_loss)
+    return search(links, tuple(members.tolist()), message_bytes, seed, kind, general_loss, gathers)
 
 
 def _search(
@@ -191,6 +206,7 @@ def _search(
     seed: int,
     kind: str,
     general_loss: float,
+    gathers: bool,
 ) -> CollectiveSchedule:
     members = np.array(ranks, np.int64)
     k = len(members)
@@ -204,13 +220,15 @@ def _search(
         loss = losses.with_general(general_loss).max()
         return schedule.duration_ns / (1 - loss), loss
 
-    candidates = _candidates(links, members, message_bytes, seed, kind, general_loss)
+    candidates = _candidates(links, members, message_bytes, seed, kind, general_loss, gathers)
     # Of equally fast schedules, the first is taken. That is the ring, which most libraries use.
     fastest = ties.smallest(candidates, key=duration_and_loss)
+    if gathers:
+        fastest = fastest._replace(name=f"all-gather on a {fastest.name}")
     is_within_node = np.ptp(links.nic_of(members, members)) == 0
     if is_within_node:
         return fastest
-    bus_factor = k - 1 if kind == "gather" else 2 * (k - 1) / k
+    bus_factor = k - 1 if gathers else 2 * (k - 1) / k
     bus_ns = 1e9 * message_bytes * bus_factor / links.bus_bytes_per_s
     return fastest._replace(duration_ns=max(fastest.duration_ns, bus_ns))
 
@@ -222,19 +240,19 @@ def _candidates(
     seed: int,
     kind: str,
     general_loss: float,
+    gathers: bool,
 ) -> Iterator[CollectiveSchedule]:
     """Yield the schedules among which a kind of collective may choose."""
     k = len(members)
+    piece_bytes, steps = (message_bytes, k - 1) if gathers else (message_bytes / k, 2 * k - 2)
     if kind == "ring_by_rank":
-        yield _rings("ring by rank", links, [np.sort(members)], message_bytes / k, 2 * k - 2, seed)
+        yield _rings("ring by rank", links, [np.sort(members)], piece_bytes, steps, seed)
         return
     orders = list({order.tobytes(): order for order in links.ring_orders(members)}.values())
     for ring in orders:
-        if kind == "gather":
-            yield _rings("all-gather", links, [ring], message_bytes, k - 1, seed)
         if kind in ("auto", "ring"):
-            yield _rings("ring", links, [ring], message_bytes / k, 2 * k - 2, seed)
-        if kind == "auto" and 1 < len(np.unique(links.site_of(ring))) < k:
+            yield _rings("ring", links, [ring], piece_bytes, steps, seed)
+        if kind == "auto" and not gathers and 1 < len(np.unique(links.site_of(ring))) < k:
             yield _ring_of_sites(links, ring, message_bytes, seed)
     if kind not in ("auto", "tree"):
         return
@@ -244,7 +262,7 @@ def _candidates(
             parents_by_rank = order[trees][:, np.argsort(order)].tobytes()
             if parents_by_rank not in tried:
                 tried.add(parents_by_rank)
-                yield _streaming_trees(links, order, trees, message_bytes, seed)
+                yield _streaming_trees(links, order, trees, message_bytes, seed, gathers)
 
 
 def _rings(
@@ -263,7 +281,9 @@ def _rings(
         for ring_hop_ns, ring_busy_ns in zip(hop_ns, busy_ns, strict=True)
         for bottleneck in {ties.argmax(ring_hop_ns), ties.argmax(ring_busy_ns)}
     )
-    return CollectiveSchedule(name, duration_ns, source, target, steps * table.message_bytes)
+    sent_bytes = steps * table.message_bytes
+    # The result arrives during the all-gather, which is the second half of an all-reduce.
+    return CollectiveSchedule(name, duration_ns, source, target, sent_bytes, duration_ns / 2)
 
 
 def _longest_chain_ns(
@@ -314,6 +334,7 @@ def _ring_of_sites(
         source=np.concatenate([phase.source for phase in phases]),
         target=np.concatenate([phase.target for phase in phases]),
         sent_bytes=np.concatenate([phase.sent_bytes for phase in phases]),
+        streaming_ns=max(phase.streaming_ns for phase in within),
     )
 
 
@@ -474,7 +495,12 @@ def _tree_of_members(parent_sites: np.ndarray, sites: np.ndarray) -> np.ndarray:
 
 
 def _streaming_trees(
-    links: LinkModel, members: np.ndarray, trees: np.ndarray, message_bytes: float, seed: int
+    links: LinkModel,
+    members: np.ndarray,
+    trees: np.ndarray,
+    message_bytes: float,
+    seed: int,
+    gathers: bool,
 ) -> CollectiveSchedule:
     """Return the schedule of trees whose members forward each byte as soon as they have it.
 
@@ -491,18 +517,39 @@ def _streaming_trees(
     # The last axis has the latencies to the parent and from it.
     hops_ns = np.zeros((*trees.shape, 2))
     hops_ns[tree, child] = table.empty_latency_ns[rows].reshape(2, -1).T
-    latency_ns = max(
-        sums_to_root(hops_ns[index], parents).max(axis=0).sum()
-        for index, parents in enumerate(trees)
-    )
-    host_ns = 1e9 * links.host_s_per_byte * part_bytes * np.bincount(source[rows]).max()
+    up_ns, down_ns = np.moveaxis(list(map(sums_to_root, hops_ns, trees)), -1, 0)
+    first_byte_ns = (up_ns.max(axis=1, keepdims=True) + down_ns).max(axis=0)
+    latency_ns = first_byte_ns.max()
+    parts = np.ones(len(rows))  # The parts that go to each parent, and then to each child.
+    if gathers:
+        below = np.array([_subtree_sizes(parents) for parents in trees])[tree, child]
+        parts = np.append(below, k - below)
+    host_ns = 1e9 * links.host_s_per_byte * part_bytes * np.bincount(source[rows], parts).max()
     # Within a site, a link has the rate of a node's hardware, which all links of a worker share.
     sites = links.site_of(members) if isinstance(links, NodeLinks) else _sites_of(links, members)
     local_transmission_ns = table.transmission_ns * (sites[source] == sites[target])
-    local_ns = np.bincount(source[rows], local_transmission_ns[rows]).max()
-    duration_ns = latency_ns + max(local_ns, _busy_ns(table, rows).max()) + host_ns
-    sent_bytes = part_bytes * np.bincount(rows)
-    return CollectiveSchedule("tree", duration_ns, table.source, table.target, sent_bytes)
+    local_ns = np.bincount(source[rows], parts * local_transmission_ns[rows]).max()
+    duration_ns = latency_ns + max(local_ns, _busy_ns(table, rows, parts).max()) + host_ns
+    sent_bytes = part_bytes * np.bincount(rows, parts)
+    return CollectiveSchedule(
+        "tree",
+        duration_ns,
+        table.source,
+        table.target,
+        sent_bytes,
+        streaming_ns=duration_ns - latency_ns,
+        lead_ns=(latency_ns - first_byte_ns)[np.argsort(members)],
+    )
+
+
+def _subtree_sizes(parents: np.ndarray) -> np.ndarray:
+    """Return the number of members below each member of a tree, including itself."""
+    is_child = parents != np.arange(len(parents))
+    depths = sums_to_root(is_child.astype(np.int64), parents)
+    sizes = np.ones(len(parents), np.int64)
+    for child in np.argsort(-depths)[:-1]:
+        sizes[parents[child]] += sizes[child]
+    return sizes
 
 
 def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communicator:
@@ -544,7 +591,7 @@ def follows_nccl(links: LinkModel, members: np.ndarray, kind: str) -> bool:
     They assume that all links between machines are alike.
     """
     is_uniform = isinstance(links, TableLinks) and links.are_uniform
-    return kind in ("auto", "gather") and (is_uniform or not spans_sites(links, members))
+    return kind == "auto" and (is_uniform or not spans_sites(links, members))
 
 
 class CollectiveQueue:
@@ -575,14 +622,16 @@ class CollectiveQueue:
 class Collective:
     """A calculator for the duration of an all-reduce, which depends on who takes part.
 
+    If the algorithm's messages cannot be summed in transit, the collective is an all-gather.
+
     Lost messages are retransmitted. To model this, the duration of an all-reduce is multiplied by
     the mean number of attempts per message, 1 / (1 - p), where p is the mean loss of the worst
     link that it uses. Jitter is ignored, and the mean delays are used.
 
-    The duration is that of :func:`fastest_schedule`. On real devices, the kinds ``"auto"`` and
-    ``"gather"`` follow NCCL in a data center (see :mod:`decentral.workload.step.network`). On
-    other equal links they do so if that is faster, which it can be because NCCL reduces within
-    and between the workers in one pass.
+    The duration is that of :func:`fastest_schedule`. On real devices, the kind ``"auto"`` follows
+    NCCL in a data center (see :mod:`decentral.workload.step.network`). On other equal links it does
+    so if that is faster, which it can be because NCCL reduces within and between the workers
+    in one pass.
     """
 
     def __init__(
@@ -597,6 +646,7 @@ class Collective:
         self._links = cluster.links
         self._n = environment.topology.n
         self._kind = kind
+        self._gathers = environment.requirements.gathered
         self._bytes = message_bytes
         self._seed = seed
         self._replicas = environment.costs.replicas  # the data-parallel devices within one worker
@@ -604,6 +654,7 @@ class Collective:
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
         self._identical_links = cluster.links.are_identical
         self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers
+        self._forwarding_by_count: dict[int, np.ndarray] = {}
 
     def ns(self, members: np.ndarray) -> int:
         """Return the nanoseconds of an all-reduce among the workers in the mask ``members``."""
@@ -627,13 +678,59 @@ class Collective:
             self._cache[key] = round(min(duration_ns, LONGEST_NS))
         return self._cache[key]
 
-    def schedule(self) -> CollectiveSchedule:
-        """Return the schedule of an all-reduce among all workers."""
+    def forwarding_ns(self, members: np.ndarray, receivers: np.ndarray) -> np.ndarray:
+        """Time the messages that bring an all-reduce's result to workers outside of it.
+
+        A member forwards the result while it receives it. Each receiver takes the best member and
+        is timed as if it were the only one, so that no receiver delays another.
+
+        Returns:
+            An array of shape ``(2, receivers)``. The first row is the time from the end of the
+            all-reduce until the result has arrived, and the second is its transmission time.
+        """
+        if self._fixed_ns is not None:
+            return np.zeros((2, len(receivers)), np.int64)
+        if not self._identical_links:
+            return self._forwarding_ns(members, receivers)
+        k = len(members)
+        if k not in self._forwarding_by_count:
+            self._forwarding_by_count[k] = self._forwarding_ns(np.arange(k), np.array([k]))
+        return self._forwarding_by_count[k].repeat(len(receivers), axis=1)
+
+    def _forwarding_ns(self, members: np.ndarray, receivers: np.ndarray) -> np.ndarray:
+        # Workers with equal links take equally long, so one of them stands for the others.
+        _, first, of_receiver = np.unique(
+            self._link_classes[receivers], return_index=True, return_inverse=True
+        )
+        ends = np.tile(members, len(first)), receivers[first].repeat(len(members))
+        size_bytes = self._bytes * self._cluster.mean_attempts(*ends)
+        table = LinkTable.between(self._links, *ends, size_bytes, self._seed)
+        transmission_ns = table.transmission_ns.reshape(len(first), -1)
+        latency_ns = table.latency_ns.reshape(len(first), -1)
+        schedule = self.schedule(members)
+        streaming_ns = self.attempts(members) * schedule.streaming_ns
+        delays_ns = np.maximum(transmission_ns - streaming_ns, 0) + latency_ns - schedule.lead_ns
+        times_ns = np.array([delays_ns.min(axis=1), transmission_ns.min(axis=1)])
+        return np.rint(times_ns.clip(0, LONGEST_NS / 2)).astype(np.int64)[:, of_receiver]
+
+    @cached_property
+    def _link_classes(self) -> np.ndarray:
+        """A number for each worker, which workers with the same site and NIC share."""
+        links = self._links
         workers = np.arange(self._n)
+        if links.latency_sigma or type(links) not in LINKS.values():
+            return workers
+        properties = np.column_stack([links.site_of(workers), *links.nic_rates(workers)])
+        return np.unique(properties, axis=0, return_inverse=True)[1].ravel()
+
+    def schedule(self, workers: np.ndarray | None = None) -> CollectiveSchedule:
+        """Return the schedule of an all-reduce among the sorted ranks ``workers``, or among all."""
+        workers = np.arange(self._n) if workers is None else workers
         kind = self._kind
-        if kind == "auto" and self._replicas and self._nccl_ns(workers) < self._search_ns(workers):
+        if self._replicas and self._nccl_ns(workers) < self._search_ns(workers):
             communicator = communicator_of(self._links, workers, self._seed)
-            kind = communicator.joined_with(self._replicas).algorithm(self._bytes)
+            choice = communicator.joined_with(self._replicas).algorithm(self._bytes)
+            kind = "ring" if self._gathers else choice
         schedule = self._fastest(workers, kind)
         return schedule._replace(duration_ns=self.ns_among(workers))
 
@@ -646,7 +743,9 @@ class Collective:
 
     def _fastest(self, workers: np.ndarray, kind: str) -> CollectiveSchedule:
         general_loss = self._cluster.faults.loss
-        return fastest_schedule(self._links, workers, self._bytes, self._seed, kind, general_loss)
+        return fastest_schedule(
+            self._links, workers, self._bytes, self._seed, kind, general_loss, gathers=self._gathers
+        )
 
     def _lossless_ns(self, members: np.ndarray) -> float:
         if len(members) == 1:
@@ -665,17 +764,61 @@ class Collective:
         if self._replicas is None or not follows_nccl(self._links, members, self._kind):
             return math.inf
         workers = communicator_of(self._links, members, self._seed)
-        if self._kind == "gather":
+        if self._gathers:
             return 1e9 * float(workers.ring_s(len(members) * self._bytes, 1))
         return 1e9 * float(workers.between_workers_s(self._bytes, self._replicas))
+
+
+class SharedAllReduce(NamedTuple):
+    """An all-reduce in a form that can share the network with other traffic.
+
+    Attributes:
+        messages: The source, the target and the bytes of one message per link.
+        further_ns: The delay after the last message. On an idle network, the messages and this
+            delay together take the time of the all-reduce.
+    """
+
+    messages: list[tuple[int, int, float]]
+    further_ns: int
+
+
+def concurrent_all_reduces(
+    environment: Environment, kind: str, groups: np.ndarray, sizes_bytes: Sequence[float], seed: int
+) -> list[SharedAllReduce]:
+    """Return the all-reduces of several groups of workers, which may run at the same time.
+
+    ``groups`` has the shape ``(groups, members)``. A tree can be the fastest schedule alone, but
+    sends more through a shared NIC. The kind ``"auto"`` takes rings unless they end later together.
+    """
+    links = environment.cluster_or_default.links
+
+    def arrivals_ns(messages: list[tuple[int, int, float]]) -> np.ndarray:
+        source, target, size_bytes = np.transpose(messages)
+        table = LinkTable.between(links, source, target, size_bytes, seed)
+        return finish_times_ns(table, np.arange(len(table))) + table.latency_ns
+
+    def of_group(kind: str, members: np.ndarray, size_bytes: float) -> SharedAllReduce:
+        schedule = Collective(environment, kind, size_bytes, seed).schedule(members)
+        columns = schedule.source, schedule.target, schedule.sent_bytes
+        messages = list(zip(*(column.tolist() for column in columns), strict=True))
+        further_ns = round(schedule.duration_ns - arrivals_ns(messages).max())
+        return SharedAllReduce(messages, max(further_ns, 0))
+
+    def end_ns(all_reduces: list[SharedAllReduce]) -> float:
+        messages = [message for each in all_reduces for message in each.messages]
+        further_ns = [each.further_ns for each in all_reduces for _ in each.messages]
+        return (arrivals_ns(messages) + further_ns).max()
+
+    is_left_to_nccl = environment.costs.replicas and is_data_center(environment.cluster_or_default)
+    kinds = ["ring", "auto"] if kind == "auto" and not is_left_to_nccl else [kind]
+    options = [list(map(partial(of_group, each), groups, sizes_bytes)) for each in kinds]
+    return ties.smallest(options, key=end_ns)
 
 
 def collective_of(protocol: Protocol, environment: Environment, ops: Sequence[Op]) -> Collective:
     """Return the calculator for the all-reduces or all-gathers of a run with these ops."""
     costs = environment.costs
     kind = setting_of(protocol, "collective", "ring")
-    if environment.requirements.gathered:
-        kind = "gather"
     size_bytes = costs.model_bytes
     if any(op.pattern == AVERAGE.pattern for op in ops):
         size_bytes = costs.message_bytes * max(costs.message_shares)

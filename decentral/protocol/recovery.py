@@ -7,6 +7,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import ArrayLike
 
+from decentral._internal import ties
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.protocol.base import Environment
@@ -25,6 +26,8 @@ class StateDownloads:
         self._topology = environment.topology
         self._seed = seed
         self._state_bytes = environment.costs.state_bytes
+        # The source, the worker and the expected end of each download that has been assigned.
+        self._assigned = np.zeros((0, 3), np.int64)
 
     @cached_property
     def _edges(self) -> tuple[np.ndarray, np.ndarray]:
@@ -35,6 +38,30 @@ class StateDownloads:
         """Return the workers that can send to ``worker``, in increasing order."""
         sources, targets = self._edges
         return sources[targets == worker]
+
+    def assign_source(self, candidates: np.ndarray, worker: int, now_ns: int) -> int:
+        """Return the candidate from which a download that begins now would end first.
+
+        The download shares links and NICs with those assigned before. A tie goes to the
+        earlier candidate.
+        """
+        if not self._state_bytes:
+            return int(candidates[0])
+        ongoing = self._assigned[self._assigned[:, 2] > now_ns]
+        sources = np.append(candidates, ongoing[:, 0])
+        workers = np.append(np.full(len(candidates), worker), ongoing[:, 1])
+        table = self.links(sources, workers)
+        is_ongoing = np.arange(len(table)) >= len(candidates)
+        # The additional last entries stand for NO_RESOURCE, which is -1.
+        load_bytes = np.append(table.sum_by_resource(is_ongoing * table.message_bytes), 0)
+        bytes_per_s = np.append(table.capacity_bytes_per_s, np.inf)
+        carried_bytes = load_bytes[table.resources] + table.message_bytes[:, None]
+        busy_ns = 1e9 * (carried_bytes / bytes_per_s[table.resources]).max(axis=1)
+        durations_ns = (busy_ns + table.latency_ns)[~is_ongoing]
+        best = ties.argmin(durations_ns)
+        end_ns = round(min(now_ns + durations_ns[best], LONGEST_NS))
+        self._assigned = np.vstack([ongoing, (candidates[best], worker, end_ns)])
+        return int(candidates[best])
 
     def links(self, sources: ArrayLike, workers: ArrayLike) -> LinkTable:
         """Return the links that carry a state from each source to the corresponding worker."""

@@ -236,3 +236,8 @@ def test_a_cluster_fitted_to_collectives_repeats_the_run_and_states_its_limits(t
     limits = "neither for other protocols nor for other numbers of workers"
     assert limits in description
     assert limits in path.read_text()
+
+
+def test_the_discarded_work_of_stragglers_is_no_compute_time(tmp_path):
+    with raises_invalid("trace", "Worker 4 has no completed gradient"):
+        write_cluster(golden.timeline("all-reduce, first", "ideal", 0), tmp_path / "fitted.toml")

@@ -18,9 +18,12 @@ import numpy as np
 import decentral
 from decentral.algorithm import ALGORITHMS, ServerAlgorithm, StageAlgorithm
 from decentral.problem import Quadratic
+from decentral.simulation.api import setup_of
+from decentral.simulation.traces import with_events
 from tests.helpers.node_protocols import RandomPartner
 
 N_WORKERS = 4
+MANY_WORKERS = 8
 DIMENSION = 4
 LEARNING_RATE = 0.05
 START = np.linspace(0.5, 1, DIMENSION)
@@ -327,3 +330,37 @@ def assert_same_metrics(first, second, *names: str) -> None:
         np.testing.assert_allclose(
             first.metrics[name], second.metrics[name], 1e-7, 1e-7, err_msg=name
         )
+
+
+def events_of(problem, topology, algorithm, protocol, **options):
+    """Return the trace, the protocol and the environment of a run, without training."""
+    (setup,) = with_events([setup_of(problem, topology, algorithm, protocol, **options)])
+    return setup.trace, setup.protocol, setup.environments[0]
+
+
+def clusters_of_all_kinds(draw: Draw) -> dict[str, dict[str, Any]]:
+    """Return random clusters of ``MANY_WORKERS`` workers, by the kind of their links."""
+    rng = np.random.default_rng(draw.seed)
+
+    def routed(n_sites: int, scale: float = 1.0) -> nx.Graph:
+        graph = nx.Graph()
+        for site in range(n_sites):
+            graph.add_node(site, workers=MANY_WORKERS // n_sites, speed=rng.uniform(0.6, 1.6))
+        tree = [(int(rng.integers(site)), site) for site in range(1, n_sites)]
+        for edge in [*tree, rng.choice(n_sites, 2, replace=False).tolist()]:
+            bytes_per_s = scale * 10 ** rng.uniform(3, 5)
+            graph.add_edge(
+                *edge, latency_s=rng.uniform(0.01, 0.2), bandwidth_bytes_per_s=bytes_per_s
+            )
+        return nx.relabel_nodes(graph, lambda site: f"site {site}")
+
+    links = {"latency_s": rng.uniform(0.02, 0.2), "nic_bytes_per_s": 10 ** rng.uniform(4.5, 6)}
+    large = {"file": routed(4, scale=1e5), "model": "1b"}
+    return {
+        "uniform": {"links": links, "speeds": rng.uniform(0.6, 1.6, MANY_WORKERS).tolist()},
+        "distant": {"links": links | {"nic_bytes_per_s": 1e9}},
+        "routed": {"file": routed(4), "links": {"nic_bytes_per_s": 1e6}},
+        "sparse": {"file": routed(MANY_WORKERS)},
+        "named model": large,
+        "devices": large | {"hardware": {"device": "H100-SXM5"}},
+    }

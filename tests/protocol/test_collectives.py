@@ -75,12 +75,15 @@ class RandomNetwork:
 
     def messages_of(self, collective, members):
         """Return the bytes that a collective sends over each link in total."""
-        schedule = fastest_schedule(self.links, np.array(sorted(members)), SIZE, 0, collective)
+        gathers = collective == "gather"
+        kind = "auto" if gathers else collective
+        ranks = np.array(sorted(members))
+        schedule = fastest_schedule(self.links, ranks, SIZE, 0, kind, gathers=gathers)
         k = len(members)
         if k < 2:
             return []
         assert {*schedule.source} == {*schedule.target} == members
-        total_bytes = SIZE * (k - 1) * (k if collective == "gather" else 2)
+        total_bytes = SIZE * (k - 1) * (k if gathers else 2)
         assert schedule.sent_bytes.sum() == pytest.approx(total_bytes)
         return list(zip(schedule.source, schedule.target, schedule.sent_bytes, strict=True))
 
@@ -215,8 +218,8 @@ def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
         Rounds().timeline(environment, StopAtTime(1.0), 0)
 
 
-def collective_s(links, n, kind):
-    return fastest_schedule(links, np.arange(n), SIZE, 0, kind).duration_ns / 1e9
+def collective_s(links, n, kind, gathers=False):
+    return fastest_schedule(links, np.arange(n), SIZE, 0, kind, gathers=gathers).duration_ns / 1e9
 
 
 def test_collectives_pay_the_tcp_window_and_the_host_costs():
@@ -227,7 +230,7 @@ def test_collectives_pay_the_tcp_window_and_the_host_costs():
     assert collective_s(links, 4, "ring") == pytest.approx(6 * (0.06 + 0.25 + 0.025))
     # The center of the star prepares three messages.
     assert collective_s(links, 4, "tree") == pytest.approx(2 * 0.06 + 1 + 3 * 0.1)
-    assert collective_s(links, 4, "gather") == pytest.approx(3 * (0.06 + 1 + 0.1))
+    assert collective_s(links, 4, "ring", gathers=True) == pytest.approx(3 * (0.06 + 1 + 0.1))
 
 
 def test_the_messages_of_a_step_share_a_nic():

@@ -784,18 +784,23 @@ class SimulatedContext(Context):
             self._join()
 
     def _start_download(self) -> None:
-        """Copy the present state of the first neighbor that is up.
+        """Copy the present state of the nearest neighbor that is up.
 
         This worker stays down until that state arrives.
         """
         simulator = self._simulator
-        for source in simulator.downloads.neighbors_of(self.rank).tolist():
-            if simulator.contexts[source].is_up and self.can_reach(source):
-                self.execute(COPY, self.rank, source)
-                self._download = simulator.send_state(source, self.rank)
-                if self._download is None:
-                    self.execute(FETCH, self.rank, source)
-                return
+        candidates = [
+            source
+            for source in simulator.downloads.neighbors_of(self.rank).tolist()
+            if simulator.contexts[source].is_up and self.can_reach(source)
+        ]
+        if not candidates:
+            return
+        source = simulator.downloads.assign_source(np.array(candidates), self.rank, self.now_ns)
+        self.execute(COPY, self.rank, source)
+        self._download = simulator.send_state(source, self.rank)
+        if self._download is None:
+            self.execute(FETCH, self.rank, source)
 
     def finish_download(self, download: _Download) -> None:
         """Join the run with a downloaded state, unless the worker has crashed meanwhile."""

@@ -24,6 +24,7 @@ from decentral.cluster.traffic.transport import LinkTable
 from decentral.errors import (
     Conflict,
     InvalidInput,
+    Needs,
     check_choice,
     check_integer,
     check_number,
@@ -31,6 +32,7 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import Pieces
+from decentral.protocol.collectives import COLLECTIVES, CollectiveKind, concurrent_all_reduces
 from decentral.protocol.engine.context import Context
 from decentral.protocol.engine.node import Node, NodeProtocol
 from decentral.protocol.optical_requests import optical_loads
@@ -129,10 +131,11 @@ class Pipeline(NodeProtocol):
     given. In the message counts, the activations of a forward pass are counted when
     the pass starts.
 
-    *Replicas.* Before each update, the replicas of a stage sum their gradients by a ring
-    all-reduce, whatever the graph. With ``gossip_every``, they average their parameters in pairs
-    instead, and the pairs cycle through matchings of the graph's edges. A stage waits for its
-    partners and their messages before it continues.
+    *Replicas.* Before each update, the replicas of a stage sum their gradients by an
+    all-reduce, whatever the graph. It takes as long as that of :class:`~decentral.AllReduce`, or
+    longer if it shares links with other messages. With ``gossip_every``, the replicas average their
+    parameters in pairs instead, and the pairs cycle through matchings of the graph's edges. A stage
+    waits for its partners and their messages before it continues.
 
     *Clipping and tied weights* need flushes. Before each update, every stage exchanges its squared
     norm and the gradients of its tied weights with the first stage.
@@ -169,6 +172,7 @@ class Pipeline(NodeProtocol):
             this time. Each pipeline has one device, which serves errors in order of arrival. For an
             optical processing unit, this is the frames per batch divided by the frame rate (see
             ``decentral.workload.step.optical``). With 0, no such device is simulated.
+        collective: The schedule of the replicas' all-reduce, as in :class:`~decentral.AllReduce`.
 
     Raises:
         InvalidInput: An argument is out of range or does not apply to the schedule.
@@ -187,6 +191,12 @@ class Pipeline(NodeProtocol):
         passes of a stage, whereas the PETRA paper counts 4 J.
     """
 
+    needs: ClassVar[Needs] = {
+        "collective": (
+            "only replicas of a pipeline that do not gossip use an all-reduce",
+            lambda self, environment: "pool" in self._instructions(environment),
+        )
+    }
     keeps_order: ClassVar[bool] = True
     runs_live: ClassVar = False
     schedule: PipelineSchedule | None = None
@@ -199,6 +209,7 @@ class Pipeline(NodeProtocol):
     streams: int | None = None
     gossip_every: int | None = None
     feedback_s: float = 0.0
+    collective: CollectiveKind = "auto"
 
     def __post_init__(self) -> None:
         if self.schedule is not None:
@@ -208,6 +219,7 @@ class Pipeline(NodeProtocol):
             if getattr(self, name) is not None:
                 check_integer(f"protocol.{name}", getattr(self, name), 1, MAX_BATCHES)
         self._check_durations()
+        check_choice("protocol.collective", self.collective, COLLECTIVES)
         if self.streams is not None:
             check_integer("protocol.streams", self.streams, 1, 2)
 
@@ -597,37 +609,29 @@ class Pipeline(NodeProtocol):
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links of activations and gradients, followed by those of the meetings."""
-        meetings = itertools.chain(*self._meetings(environment))
+        meetings = itertools.chain(*self._meetings(environment, seed))
         links = itertools.chain(_batch_links(environment), *(meeting.links for meeting in meetings))
         return _link_table(environment, list(links), seed)
 
-    def _meetings(self, environment: Environment) -> list[list[Meeting]]:
+    def _meetings(self, environment: Environment, seed: int) -> list[list[Meeting]]:
         """Return the meetings before an update, followed by each round's gossip exchanges."""
         costs = environment.costs
         n = environment.topology.n
         stages = len(costs.stages)
         stage_bytes = costs.stage_bytes or [costs.message_bytes] * stages
         before_update = []
-        hops = 2 * (n // stages - 1)
-        if hops and not self.gossip_every:
-            for stage, size in enumerate(stage_bytes):
-                # One message stands for all the parts that a replica passes on to the
-                # next in the ring.
-                ring = [
-                    (worker, (worker + stages) % n, hops * size * stages / n)
-                    for worker in range(stage, n, stages)
-                ]
-                before_update.append(Meeting(ring, "pool", further_hops=hops - 1))
+        if n > stages and not self.gossip_every:
+            groups = np.arange(n).reshape(-1, stages).T
+            pools = concurrent_all_reduces(environment, self.collective, groups, stage_bytes, seed)
+            before_update += [Meeting(pool.messages, "pool", pool.further_ns) for pool in pools]
         if costs.joint_bytes:
             for first in range(0, n, stages):
                 star = [
                     _both_ways(first, first + stage, costs.joint_bytes[stage])
                     for stage in range(1, stages)
                 ]
-                before_update.append(
-                    Meeting(list(itertools.chain(*star)), "report", further_hops=1)
-                )
-        if not hops or not self.gossip_every:
+                before_update.append(Meeting(list(itertools.chain(*star)), "report"))
+        if n == stages or not self.gossip_every:
             return [before_update]
         # All stages of a pipeline have the same partner, so that tied weights stay equal.
         replicas = _replica_graph(environment.undirected, stages)
@@ -647,7 +651,7 @@ class Pipeline(NodeProtocol):
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         pipeline = self.completed(environment.requirements)
         n = environment.topology.n
-        before_update, *gossip = self._meetings(environment)
+        before_update, *gossip = self._meetings(environment, seed)
         row = len(_batch_links(environment))
         for meeting in itertools.chain(before_update, *gossip):
             meeting.first_row = row

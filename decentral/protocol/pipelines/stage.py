@@ -34,14 +34,14 @@ class Meeting:
         links: The source, the target and the bytes of each message.
         instruction: What the stages do once the messages have arrived: ``"pool"``, ``"report"``
             or ``"exchange"``.
-        further_hops: The latencies that a message adds to its own, because it stands for several
-            consecutive ones.
+        further_ns: The time that an all-reduce needs after its messages have arrived, because each
+            of them stands for several consecutive ones.
         first_row: The row of the first message in the run's table of links.
     """
 
     links: list[tuple[int, int, float]]
     instruction: str
-    further_hops: int = 0
+    further_ns: int = 0
     first_row: int = 0
     _waiting: dict[int, StageNode] = field(default_factory=dict)
     _arrived: int = 0
@@ -58,7 +58,9 @@ class Meeting:
             for row, (source, _, _) in enumerate(self.links, self.first_row):
                 ctx = self._waiting[source].ctx
                 link = ctx.shared.transport.link_at(row)
-                ctx.transmit(link, None, (self, self.further_hops * link.empty_latency_ns))
+                # The first stage can send the sums only after it has received the reports.
+                reply_ns = link.empty_latency_ns if self.instruction == "report" else 0
+                ctx.transmit(link, None, (self, self.further_ns + reply_ns))
 
     def on_arrival(self, sent_ns: int) -> None:
         """Count a message. After the last one, record the events and let the stages continue."""

@@ -212,6 +212,8 @@ class SynchronousRun:
         self.downloads = StateDownloads(environment, seed)
         # workers that have missed an update of the shared state
         self.outdated = np.zeros(self.n, bool)
+        # when the latest update reaches each worker that did not take part in it
+        self.updated_ns = np.zeros(self.n, np.int64)
         self.log = RoundLog(ops, self.n, events)
 
     def rounds(self) -> Iterator[int]:
@@ -255,8 +257,8 @@ class SynchronousRun:
         return ends_ns
 
     def _download_sources(self, now_ns: int) -> dict[int, int]:
-        """Assign a reachable holder of the state to each outdated worker that is up, in turn."""
-        holders = np.flatnonzero(self.outages.up & ~self.outdated)
+        """Assign a reachable holder of the state to each outdated worker that is up."""
+        holders = np.flatnonzero(self.outages.up & ~self.outdated & (self.updated_ns <= now_ns))
         if len(holders) == 0:
             # A global model outlives its workers, like a checkpoint on their disks.
             holders = np.flatnonzero(~self.outdated)
@@ -264,7 +266,8 @@ class SynchronousRun:
         for worker in np.flatnonzero(self.outages.up & self.outdated).tolist():
             candidates = self.reachable(worker, holders, now_ns)
             if len(candidates):
-                sources[worker] = int(candidates[len(sources) % len(candidates)])
+                in_turn = np.roll(candidates, -len(sources))  # Equally good sources take turns.
+                sources[worker] = self.downloads.assign_source(in_turn, worker, now_ns)
         return sources
 
     def next_change_ns(self, now_ns: int) -> int:

@@ -369,15 +369,17 @@ def test_replicas_gossip_in_pairs_that_alternate():
     assert partners[:4].tolist() in ([1, 3, 1, 3], [3, 1, 3, 1])
 
 
-def test_the_all_reduce_of_replicas_takes_the_time_of_a_ring():
-    """Three replicas send 4 / 3 of 30 bytes at 10 bytes/s in four hops, after two passes of 3 s
-    and two messages.
+@pytest.mark.parametrize(("collective", "update_s"), [("ring", 11.5), ("auto", 10.0)])
+def test_replicas_use_the_chosen_collective(collective, update_s):
+    """Two passes of 3 s and two messages precede the all-reduce of 30 bytes at 10 bytes/s.
+
+    A ring of three replicas sends 40 bytes in four hops, and a tree 30 bytes in two.
     """
     cluster = Cluster(links=Links(latency_s=0.25, bandwidth_bytes_per_s=10.0))
     sizes = {"activation_bytes": ((0, 0),), "stage_bytes": (30, 0)}
-    trace = run(Pipeline("gpipe"), 2, 30.0, 3, cluster, **sizes)
+    trace = run(Pipeline("gpipe", collective=collective), 2, 25.0, 3, cluster, **sizes)
     steps = rows(trace, "step")
-    assert trace.time_s[steps[trace.operands[steps, 0] == 0]].tolist() == [11.5, 23.0]
+    assert trace.time_s[steps[trace.operands[steps, 0] == 0]].tolist() == [update_s, 2 * update_s]
 
 
 def test_the_shape_is_known_before_a_batch_comes_through():

@@ -13,7 +13,7 @@ from scipy.special import ndtri
 
 from decentral.analysis.activity import utilization
 from decentral.cluster import Cluster, Faults, Links, TableLinks
-from decentral.cluster.compute import Constant, Exponential, LogNormal, Normal
+from decentral.cluster.compute import Constant, Exponential, LogNormal, Normal, RecordedTimes
 from decentral.errors import RunFailed
 from decentral.executor.batched.schedule import make_plan
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
@@ -122,6 +122,27 @@ def test_discarded_work_appears_in_the_trace():
     trace = run(AllReduce(first=2), Cluster(speeds=(1.0, 1.0, 0.4), links=links), 3, 3.0)
     assert trace.time_s.tolist() == [1.0, 1.25, 2.25, 2.5]
     assert [op.name for op in run(AllReduce()).ops] == ["step"]
+
+
+def test_a_straggler_resumes_when_the_result_has_reached_it():
+    """Worker 1 misses the first update, which takes 0.5 s plus 1,000 bytes at 4,000 bytes/s."""
+    compute = RecordedTimes(values=((1.0, 9.0), (9.0, 1.0)))
+    trace = run(AllReduce(first=1), Cluster(compute, Links(0.5, 4000.0)), 2, 3.0)
+    assert steps_of(trace).time_s.tolist() == [1.0, 2.75]
+    assert trace.messages_of_events.sum() == 2
+
+
+@pytest.mark.parametrize(("latency_s", "nic_bytes_per_s"), [(30.0, 1e5), (0.05, 10.0)])
+def test_a_distant_or_narrow_straggler_delays_nobody(latency_s, nic_bytes_per_s):
+    def updates_s(last_latency_s, last_nic_bytes_per_s):
+        latencies_s = np.full((8, 8), 0.05)
+        latencies_s[7] = latencies_s[:, 7] = last_latency_s
+        np.fill_diagonal(latencies_s, 0)
+        links = TableLinks(latencies_s, nic_bytes_per_s=(*[1e5] * 7, last_nic_bytes_per_s))
+        cluster = Cluster(Exponential(1.0), links, speeds=(*[1.0] * 7, 1e-6))
+        return steps_of(run(AllReduce(first=3), cluster, stop=40.0)).time_s.tolist()
+
+    assert updates_s(latency_s, nic_bytes_per_s) == updates_s(0.05, 1e5)
 
 
 def step_seconds(trace, n):
