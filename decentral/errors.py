@@ -467,7 +467,8 @@ _ELSEWHERE = {
         "A target is set by record.target, and each result has the method time_to_target"
     ),
     "push.?sum": "Push-sum is the algorithm SGP",
-    "fed.?avg": "FedAvg is the algorithm LocalSGD",
+    "fed.?(adam|avg.?m|opt)": "FedAdam and FedAvgM are settings of the algorithm FedAvg",
+    "participants": "To sample clients, use FedAvg(clients=k)",
     "ringmaster": "Ringmaster ASGD is the algorithm SGD() with the protocol Server(max_delay=R)",
     "rennala": "Rennala SGD is the algorithm SGD() with the protocol Server(batch=B)",
     "fragile": "Fragile SGD is the algorithm SGD() with the protocol SpanningTree(batch=S)",

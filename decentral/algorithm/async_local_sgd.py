@@ -97,7 +97,8 @@ class AsyncLocalSGD(Buffered):
         c = self.activation
         # Versions count the server's steps, so their difference is the staleness of the message.
         version = server.version + 1
-        pseudo_gradient = self._discounted(message.value, server.version - message.version)
+        staleness = server.version - message.version
+        pseudo_gradient = self._discounted(self._weighted(message.value), staleness)
         pseudo_gradient_sum = jax.tree.map(jnp.add, server.buffer, pseudo_gradient)
         updates_momentum = version % n == 0
         momentum = jax.tree.map(lambda m, g: beta * m + g / n, server.momentum, pseudo_gradient_sum)

@@ -27,8 +27,8 @@ from decentral.algorithm.base import (
     static,
 )
 from decentral.errors import Needs, check_choice
-from decentral.optimizer.base import Optimizer, as_optimizer
-from decentral.optimizer.support import check_accumulators
+from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer
+from decentral.optimizer.support import check_accumulators, check_no_noise
 from decentral.problem.base import Problem
 
 Accumulators = Literal["local", "average", "reset"]
@@ -200,3 +200,12 @@ def _has_accumulators(optimizer: Optimizer) -> bool:
     if optimizer.needs_learning_rate:
         optimizer = optimizer.with_learning_rate(0.0)
     return bool(accumulators_of(optimizer.transformation().init(jnp.zeros((2, 2)))))
+
+
+def checked_outer_optimizer(optimizer: object, problem: Problem | None) -> Optimizer:
+    """Return the optimizer that a user gives for the step on the mean pseudo-gradient."""
+    outer = given_optimizer(optimizer, "outer_optimizer")
+    if problem is not None:
+        outer = outer.matched_to(problem)
+        check_no_noise(outer.checked_state(problem, "outer_optimizer"))
+    return outer

@@ -11,6 +11,7 @@ from decentral.algorithm.base import choose, pytree, static
 from decentral.algorithm.pseudo_gradients import (
     Buffered,
     ServerState,
+    zero_weight,
 )
 from decentral.errors import check_flag
 
@@ -79,12 +80,17 @@ class FedBuff(Buffered):
     discount: float = dataclasses.field(default=0.5, kw_only=True)
     nesterov: bool = static(default=True, kw_only=True)
 
+    def init_server(self, params: PyTree, key: jax.Array) -> ServerState:
+        return super().init_server(params, key)._replace(weight=zero_weight(params))
+
     def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         n = self.buffer
         change = self._discounted(message.value, server.version // n - message.version // n)
-        mean = jax.tree.map(lambda total, g: total + g / n, server.buffer, change)
-        server = server._replace(buffer=mean, version=server.version + 1)
-        stepped = self._nesterov(server, mean)
+        buffer = jax.tree.map(lambda total, g: total + g / n, server.buffer, self._weighted(change))
+        weight = server.weight + self.client_weight
+        server = server._replace(buffer=buffer, weight=weight, version=server.version + 1)
+        mean = jax.tree.map(lambda leaf: (n / weight).astype(leaf.dtype) * leaf, buffer)
+        stepped = self._nesterov(server, mean)._replace(weight=0 * weight)
         if not self.nesterov:
             x = jax.tree.map(
                 lambda x, m: x - self.outer_learning_rate * m, server.x, stepped.momentum
@@ -95,6 +101,10 @@ class FedBuff(Buffered):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_flag("algorithm.nesterov", self.nesterov)
+
+    def _can_weight_rounds(self, clients: int, n_workers: int) -> bool:
+        # The buffer is divided by its own weights. That would cancel the weight of a single upload.
+        return self.buffer % clients == 0 and clients > 1
 
     def _default_buffer(self, n_workers: int) -> int:
         return min(10, n_workers)

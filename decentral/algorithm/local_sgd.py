@@ -33,7 +33,7 @@ class LocalSGDState(NamedTuple):
 
 @pytree
 class LocalSGD(Averaging[LocalSGDState]):
-    """Local SGD (FedAvg), in which all workers average their models every H local steps.
+    """Local SGD, in which all workers average their models every H local steps.
 
     By default, all workers have the same weight in the average. If the problem has
     ``weights="samples"``, each worker is weighted by its share of the samples, as it is

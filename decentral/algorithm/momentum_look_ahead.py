@@ -53,5 +53,5 @@ class MomentumLookAhead(PseudoGradients):
     """
 
     def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
-        stepped = self._nesterov(server, message.value, 1 - self.outer_momentum)
+        stepped = self._nesterov(server, self._weighted(message.value), 1 - self.outer_momentum)
         return stepped._replace(version=server.version + 1)

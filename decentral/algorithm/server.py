@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from typing import Any, ClassVar
+
 import jax
 
 from decentral._internal.pytrees import PyTree
@@ -65,9 +68,16 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
     Define :meth:`collect` and :meth:`respond`. A server that replies at once calls one
     after the other.
 
+    With ``weights="samples"``, a server that waits for all the clients that it has drawn can weight
+    their uploads by :attr:`client_weight`. If the server's model does not depend on that
+    attribute, or if the server does not wait, the run scales each client's gradients instead.
+
     Args:
         feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
     """
+
+    client_weight: ClassVar[Any] = 1.0
+    """In ``message`` and ``collect``, the client's weight. The mean over all clients is 1."""
 
     def serve(self, server: PyTree, message: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
         return self.respond(self.collect(server, message, key), message)
@@ -110,3 +120,14 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("sync", "quorum"))
+
+    def _can_weight_rounds(self, clients: int, n_workers: int) -> bool:
+        """Return whether ``client_weight`` gives the weighted mean of a round of ``clients``."""
+        return True
+
+
+def with_client_weight(algorithm: Any, weight: jax.Array) -> Any:
+    """Return a copy of a :class:`QuorumAlgorithm` for the events of a client with this weight."""
+    algorithm = copy.copy(algorithm)
+    object.__setattr__(algorithm, "client_weight", weight)
+    return algorithm

@@ -634,5 +634,5 @@ def _share_between_sites(routes: tuple[np.ndarray, ...] | None, environment: Env
         return float(bool(cluster.hardware))
     source, target, traffic = routes
     worker_sites = cluster.prices.sites or cluster.links.site_of(np.arange(environment.topology.n))
-    sites = np.append(worker_sites, cluster.server_site_for(len(worker_sites)))
+    sites = np.append(worker_sites, environment.server_site)
     return float(np.average(sites[source] != sites[target], weights=traffic))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 import jax
@@ -39,6 +40,7 @@ def at_start(
     # Setting up a simulation requires events. The real ones are not known yet, so one event of the
     # type ops[0] stands in.
     trace = _one_event(ops, problem.n_workers, seed=seed)
+    trace = dataclasses.replace(trace, seed_runs=(environment.marked(trace.seed_runs[0]),))
     # A compiled gradient would need a copy of all data in the process of each worker.
     has_large_data = problem.n_workers * problem.copied_bytes > data_capacity_bytes()
     is_external = has_large_data or bool(problem.untraceable_reason)

@@ -310,7 +310,7 @@ class _Network:
         ends = np.array([sources, targets])  # The node n is the global server.
         arcs = list(zip(*ends.tolist(), strict=True))
         if self._links.routing and self._lines:
-            sites = np.append(self._sites, self._cluster.server_site_for(len(self._sites)))
+            sites = np.append(self._sites, result.environments[0].server_site)
             bytes_per_s = bytes_per_s @ self._links.routing.routes(*sites[ends])
             arcs = self._lines
         elif (ends == self._n).any():

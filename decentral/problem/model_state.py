@@ -35,7 +35,7 @@ class StateRule(Protocol):
         """The leaves of the state that stay on their worker."""
         ...
 
-    def wrap(self, algorithm: Any, initial: PyTree) -> Any:
+    def wrap(self, algorithm: Any, initial: PyTree, weight: Any = 1.0) -> Any:
         """Return an algorithm whose states and gradients carry the non-trainable state."""
 
 
@@ -91,6 +91,8 @@ class TrainingState(NamedTuple):
             global model, or None if it has no such model.
         heard: For an asynchronous method with an inbox, an ``InboxState`` with the averaged arrays
             after the latest forward passes of the worker and its neighbors. Otherwise it is None.
+        counted_clients: For a parameter server, the number of clients that take part, or 0 if they
+            are not counted. It is None if no statistics are averaged.
     """
 
     algorithm: Any
@@ -99,6 +101,7 @@ class TrainingState(NamedTuple):
     synchronized: list | None = None
     at_average: ForEvaluation | None = None
     heard: Any = None
+    counted_clients: jax.Array | None = None
 
 
 class StateMessage(NamedTuple):
@@ -179,9 +182,16 @@ def rebased_on_server(gradient: PyTree, state: PyTree, algorithm: Any) -> PyTree
     """Let a stale gradient add its share to the server's statistics, without replacing them."""
 
     def combine(current, arrived, start):
-        return within(current + (arrived - start) / algorithm.rule.senders, current, arrived)
+        change = algorithm.weight * (arrived - start) / algorithm.senders_of(state)
+        return within(current + change.astype(current.dtype), current, arrived)
 
     return _rebased(gradient, state, combine)
+
+
+def with_more_clients(server: PyTree, change: int) -> PyTree:
+    """Return the state of a server that counts ``change`` more clients, if it counts them."""
+    clients = getattr(server, "counted_clients", None)
+    return server if clients is None else server._replace(counted_clients=clients + change)
 
 
 def rebased_on_worker(gradient: PyTree, state: PyTree) -> PyTree:
@@ -243,6 +253,13 @@ def accumulated_gradients(
     # Padding borrows the first sender's state.
     state_owners = jnp.where(is_real, senders, senders[0])
     return gradients._replace(model_state=select(worker_states, state_owners))
+
+
+def reweighted(weights: Any, factors: Any) -> Any:
+    """Multiply the weights of a sum by factors, but keep their total."""
+    products = weights * factors
+    total = products.sum()
+    return products * (weights.sum() / (total + (total == 0)))  # Padding has no weight.
 
 
 def with_current_model_state(point: PyTree, state: PyTree) -> PyTree:

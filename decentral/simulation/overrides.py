@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 from collections.abc import Collection
 from typing import Any
 
@@ -23,7 +24,7 @@ from decentral.executor.start import Start
 from decentral.problem import Problem
 from decentral.simulation.shapes import shapes_of
 from decentral.simulation.traced_code import traced_code
-from decentral.trace.ops import COLLECT, DELIVER
+from decentral.trace.ops import COLLECT, DELIVER, DEPOSIT
 
 _IN_ROUNDS = {"mix", "push_sum", "average", "pairs"}
 _WITH_SERVER = {"sync", "quorum"}
@@ -56,7 +57,7 @@ _REPLACEMENTS = {
 
 def check_messages_are_sent(algorithm: Algorithm, patterns: Collection[str]) -> None:
     """Reject methods for messages in a class whose workers only ever send gradients."""
-    if not _WITH_MESSAGES.isdisjoint(patterns):
+    if not _WITH_MESSAGES.isdisjoint(patterns) or _has_modes(algorithm):
         return
     for method in ("message", "decode", "receive"):
         if _is_overridden(algorithm, method):
@@ -93,7 +94,7 @@ def check_overrides(
         if _owner(algorithm, method) is _owner(algorithm, replacements[0]):
             suspects.discard(method)
     has_trained = start.trace.gradients_of_workers.any() or "dual_exchange" in declared
-    if not suspects or not has_trained:
+    if not suspects or not has_trained or _has_modes(algorithm):
         return
     # The other methods of the class may call these.
     watched = _WatchedProgram(**vars(program), methods=suspects, results={})
@@ -121,7 +122,7 @@ def _check_after_average(algorithm: Algorithm, program: Program) -> None:
 
 def _check_serve(algorithm: Algorithm, program: Program) -> None:
     """Reject an override of ``serve`` where the server calls ``collect`` or ``respond`` itself."""
-    has_quorum = COLLECT.name in program.occurs
+    has_quorum = COLLECT.name in program.occurs or DEPOSIT.name in program.occurs
     has_sampling = DELIVER.name in program.occurs
     if not (has_quorum or has_sampling) or not _is_users(algorithm, "serve"):
         return
@@ -203,6 +204,15 @@ def _owner(algorithm: Algorithm, method: str) -> type | None:
 def _is_users(algorithm: Algorithm, method: str) -> bool:
     owner = _owner(algorithm, method)
     return owner is not None and not owner.__module__.startswith("decentral.")
+
+
+def _has_modes(algorithm: Any) -> bool:
+    """Return whether the user's ``requirements`` reads a setting that may select other patterns."""
+    if not _is_users(algorithm, "requirements"):
+        return False
+    read_names = inspect.unwrap(type(algorithm).requirements).__code__.co_names
+    settings = [field.name for field in dataclasses.fields(algorithm) if field.name in read_names]
+    return any(isinstance(getattr(algorithm, name), str | bool | tuple) for name in settings)
 
 
 def _is_overridden(algorithm: Algorithm, method: str) -> bool:

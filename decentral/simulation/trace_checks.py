@@ -22,6 +22,7 @@ from decentral.simulation.shapes import Shapes, shapes_of
 from decentral.trace.ops import (
     COLLECT,
     COPY,
+    DEPOSIT,
     SEND,
     SYNC,
     Op,
@@ -82,9 +83,10 @@ def checked_shapes(
     if holders.is_served and shapes.server is None:
         syncs = [op for op in trace.ops if op.pattern == SYNC.pattern]
         reject(syncs, f"in which workers synchronize with a server, but {name} has no server")
-    if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):
+    collecting_ops = [op for op in program.active() if op in (COLLECT, DEPOSIT)]
+    if collecting_ops and not isinstance(algorithm, QuorumAlgorithm):
         reject(
-            [COLLECT],
+            collecting_ops,
             f"in which a server waits for a quorum before it replies, but {name} does "
             "not support that",
         )

@@ -60,6 +60,8 @@ class SeedRun:
         step_gradients: The number of gradients in one step of a synchronous run, as in
             ``ProtocolTraits.step_gradients``, or None. Learning-rate schedules advance by it. It
             does not enter the trace hash.
+        round_clients: The number of clients per round of a server that waits for all the clients
+            that it has drawn, or None. It does not enter the trace hash.
     """
 
     seed: int | None = None
@@ -67,6 +69,7 @@ class SeedRun:
     labels: tuple[str, ...] = ()
     unit_s: float | None = None
     step_gradients: int | None = None
+    round_clients: int | None = None
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -362,6 +365,8 @@ class Trace:
                 check_number("unit_s", seed_run.unit_s, 0, math.inf, above=True)
             if seed_run.step_gradients is not None:
                 check_integer("step_gradients", seed_run.step_gradients, 0)
+            if seed_run.round_clients is not None:
+                check_integer("round_clients", seed_run.round_clients)
         if time_s.size and self.horizon_s < time_s.max():
             raise InvalidInput(
                 "horizon_s",
@@ -818,9 +823,8 @@ def _seed_run_entry(seed_run: SeedRun) -> dict[str, object]:
 def _read_seed_run(entry: Mapping[str, Any]) -> SeedRun:
     """Read a seed from the header of a file, ignoring the further keys of older formats."""
     labels = tuple(map(str, entry.get("labels", ())))
-    return SeedRun(
-        entry["seed"], entry["horizon_s"], labels, entry.get("unit_s"), entry.get("step_gradients")
-    )
+    optional = map(entry.get, ("unit_s", "step_gradients", "round_clients"))
+    return SeedRun(entry["seed"], entry["horizon_s"], labels, *optional)
 
 
 def _op_codes(names: np.ndarray, ops: Sequence[Op]) -> np.ndarray:

@@ -176,3 +176,18 @@ def test_gossiping_stages_pay_for_their_own_message():
     activations = bytes_of(PETRA, 1000)
     ours, parent = (bytes_of(kind, 1) for kind in (subclass(PETRA, message=half_precision), PETRA))
     assert ours - activations == pytest.approx((parent - activations) / 2)
+
+
+def test_a_class_whose_setting_selects_the_pattern_keeps_the_methods_of_its_other_mode():
+    @decentral.pytree
+    class WithBaseline(SGD):
+        pattern: str = decentral.static(default="gradient")
+        message = half_precision
+        after_average = unused
+
+        def requirements(self, environment):
+            return Requirements(patterns=(self.pattern,))
+
+    ours, exact = simulate(WithBaseline(0.05)), simulate(SGD(0.05))
+    for metric in ("loss", "bytes"):
+        np.testing.assert_array_equal(ours.metrics[metric], exact.metrics[metric])

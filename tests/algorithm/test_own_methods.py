@@ -44,28 +44,35 @@ def class_of_guide(name):
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
-def test_only_drawn_clients_keep_the_state_of_their_message(executor):
-    random = np.random.default_rng(0)
-    problem = decentral.problem.Quadratic.of(random.uniform(0.3, 3, 6), random.normal(size=(6, 3)))
+def test_the_scaffold_of_the_guide_reaches_the_weighted_optimum(executor):
+    sizes = np.array([2, 30, 4, 2, 8, 2])
+    data = [{"x": np.full((size, 1), float(client))} for client, size in enumerate(sizes)]
+
+    def loss(params, batch):
+        center = batch["x"].mean()
+        return 0.5 * (1 + center / 3) * ((params - center) ** 2).sum()
+
+    problem = decentral.Problem.from_loss(loss, np.zeros(1), data, batch_size=2, weights="samples")
     result = decentral.simulate(
         problem,
         "complete",
-        class_of_guide("Scaffold")(participation=2 / 6),
-        Rounds(participants=2),
-        stop=StopAtRounds(150),
+        class_of_guide("Scaffold")(population=6),
+        decentral.Federated(concurrency=2, quorum=2),
+        cluster={"faults": {"crash_every_s": 100.0, "down_s": 3.0}},
+        stop=1500.0,
         record=ONCE,
         executor=executor,
     )
-    # The server's control variate stays the mean of the clients' only if the others keep theirs.
-    np.testing.assert_allclose(result.final["own"].mean(0), result.final["mean"][0], atol=1e-12)
-    np.testing.assert_allclose(result.model(), problem.optimum, atol=1e-12)
+    assert result.trace.counts["abandon"]
+    optimum = np.average(np.arange(6), weights=sizes * (1 + np.arange(6) / 3))
+    np.testing.assert_allclose(result.model(), optimum, atol=1e-8)
 
 
 def test_the_fedprox_of_the_guide_equals_its_loop():
     random = np.random.default_rng(0)
     curvatures, centers = random.uniform(0.3, 3, (6, 1)), random.normal(size=(6, 3))
     problem = decentral.problem.Quadratic.of(curvatures[:, 0], centers)
-    fedprox = class_of_guide("FedProx")(penalty=0.7)
+    fedprox = class_of_guide("FedProx")(0.05, local_steps=5, penalty=0.7)
     result = decentral.simulate(problem, "complete", fedprox, stop=StopAtRounds(8), record=ONCE)
     average = np.zeros(3)
     for _ in range(8):

@@ -224,7 +224,10 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "fedbuff, quorum of all": (Run("fedbuff", {"local_steps": H}, LOCKSTEP), LOCAL_SGD),
     "rennala, batch of all": (Run("sgd", {}, Server(batch=N), PLAIN), DESCENT),
     "backup workers, none": (Run("sgd", {}, AllReduce(first=N), PLAIN), DESCENT),
-    "fedavg, all clients": (LOCAL_SGD._replace(protocol=Rounds(participants=N)), LOCAL_SGD),
+    "fedavg, all clients": (
+        Run("fedavg", {"local_steps": H, "accumulators": "local"}),
+        LOCAL_SGD,
+    ),
     # No momentum, one local step, or a complete graph
     "diloco, plain outer step": (Run("diloco", AVERAGING), LOCAL_SGD),
     "local sgd, one step": (Run("local_sgd", {"local_steps": 1}, optimizer=PLAIN), ALL_REDUCE),

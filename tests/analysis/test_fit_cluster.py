@@ -195,13 +195,10 @@ def test_a_warm_up_step_that_distorts_the_mean_gives_a_warning(tmp_path):
 
 
 def test_a_step_time_that_the_cluster_cannot_reproduce_gives_a_warning(tmp_path):
-    """Only two of eight workers compute in each round, which a cluster file cannot express."""
-    protocol, graph = (
-        decentral.Rounds(local_steps=1, participants=2),
-        topology.named("complete", n=8),
-    )
+    """Slow workers take fewer steps in timed rounds, which a cluster file cannot express."""
+    protocol, graph = decentral.Rounds(round_s=4.0), topology.named("complete", n=8)
     requirements = decentral.LocalSGD().requirements(decentral.Environment(graph))
-    environment = protocol.environment(graph, requirements, decentral.Cluster())
+    environment = protocol.environment(graph, requirements, decentral.Cluster(speeds=(1.0, 0.5)))
     with pytest.warns(UserWarning, match="fitted cluster"):
         write_cluster(
             protocol.timeline(environment, decentral.StopAtTime(50.0), 0), tmp_path / "fitted.toml"

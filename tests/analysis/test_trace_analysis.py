@@ -114,6 +114,13 @@ SAMPLED = trace_of(
     (3.0, 0, "download", 2, 0, 1),
     (4.0, 1.0, "accept", 2, 1),
 )
+FEDERATED_ROUND = trace_of(
+    (1.0, 0, "upload", 0, 0),
+    (2.0, 0, "enroll", 0, 0),
+    (2.0, 1.0, "deposit", 0, 0, 0),
+    (2.0, 0, "aggregate", 0, 0),
+    (3.0, 0, "withdraw", 0, 0),
+)
 GATHERED = trace_of(
     (1.0, 1.0, "hop", 1, 2),
     (2.0, 1.0, "gather", 0, 0),
@@ -138,6 +145,7 @@ EVERY = {
     "rejoined": REJOINED,
     "offered": OFFERED,
     "sampled": SAMPLED,
+    "round": FEDERATED_ROUND,
     "paired": PAIRED,
     "one_sided": ONE_SIDED,
     "served": SERVED,

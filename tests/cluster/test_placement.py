@@ -14,6 +14,7 @@ from decentral.cluster.loading.placement import as_cluster
 from decentral.protocol import Requirements, StepCosts
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, warns_with
+from tests.helpers.networks import server_site
 
 TABLE = ((0.0, 0.1, 0.4), (0.1, 0.0, 0.2), (0.4, 0.2, 0.0))
 
@@ -108,7 +109,8 @@ def test_the_central_site_has_the_shortest_round_trips_on_asymmetric_links():
     for latencies_s in np.random.default_rng(0).uniform(size=(20, 5, 5)) * (1 - np.eye(5)):
         links = TableLinks(latencies_s.tolist())
         expected = (latencies_s + latencies_s.T).max(axis=1).argmin()
-        assert links.central_site(5) == links.central_worker(5) == expected
+        site = server_site(named("ring", n=5), Cluster(links=links))
+        assert site == links.central_worker(5) == expected
 
 
 def test_a_ring_crosses_between_two_nodes_only_once_in_each_direction():

@@ -103,6 +103,7 @@ NOT_SEARCHED = {
         "streaming_diloco": "fragments delay",
         "decoupled_diloco": "fragments",
         "sparta": "fraction",
+        "fedavg": "clients",
         "fedbuff": "buffer",
     },
     "Another value gives a variant of the method.": {

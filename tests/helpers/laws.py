@@ -190,7 +190,7 @@ _OTHER_VARIANTS = {
     ("dgd", "rfast"): [{"kind": "rounds"}, {"peer": "random"}, {"messages_per_gradient": 0.5}],
     ("gossip", "adpsgd", "sgp"): [{"kind": "mailbox", "peer": "all"}],
     ("sgp", "clipped_gossip"): [{"kind": "mailbox"}] * 2,
-    ("local_sgd", "diloco"): [{"participants": 2}],
+    ("fedavg",): [{"concurrency": 2, "quorum": 2}],
     ("sgd",): [
         {"kind": "server"},
         {"kind": "server", "batch": 3},

@@ -9,8 +9,9 @@ import networkx as nx
 import numpy as np
 import tomli_w
 
-from decentral import Cluster, Topology
+from decentral import SGD, Cluster, Server, Topology
 from decentral.cluster.loading.placement import as_cluster
+from decentral.protocol import StepCosts
 from decentral.simulation.tables import as_topology
 
 NAMES = ("Paris", "Oslo", "Lima", "Accra", "Seoul", "Perth", "Quito", "Delhi")
@@ -84,3 +85,10 @@ def route_of(graph: nx.Graph, source: str, target: str) -> list[tuple[str, str]]
         key=lambda path: (round(nx.path_weight(graph, path, "latency_s"), 9), len(path), path),
     )
     return list(nx.utils.pairwise(best))
+
+
+def server_site(topology, cluster, size_bytes=1000):
+    """Return the site of a parameter server whose messages have the given size."""
+    requirements = SGD().requirements(None)
+    costs = StepCosts(model_bytes=size_bytes)
+    return Server().environment(topology, requirements, cluster, costs).server_site

@@ -20,6 +20,8 @@ ANSWERED = (
     "upload_again",
     "answer_again",
     "deliver",
+    "deposit",
+    "aggregate",
     "download",
     "discard",
 )

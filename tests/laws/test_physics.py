@@ -25,7 +25,8 @@ pytestmark = pytest.mark.slow
 WITH_GLOBAL_MODEL = {"sgd", *OVERLAPPED}
 RECEIVED_MESSAGES = {"receive": 1, "exchange": 2, "exchange_commit": 1, "accept": 1, "adopt": 1}
 """The messages that an event of each type consumes, unless it is a collective."""
-RECEIVED_MESSAGES |= {"sync": 2, "answer": 1, "collect": 1, "deliver": 1, "pull": 1, "push": 1}
+RECEIVED_MESSAGES |= {"sync": 2, "answer": 1, "collect": 1, "deliver": 1, "deposit": 1}
+RECEIVED_MESSAGES |= {"pull": 1, "push": 1}
 
 
 def two_sites(draw, workers=N_WORKERS // 2):
@@ -152,7 +153,7 @@ def received_messages(trace):
 @pytest.mark.law(ALL, count=None)
 def test_every_model_that_a_worker_gets_is_paid_in_bytes(draw):
     run = draw_run(draw)
-    protocols = [None] if run.protocol == {"participants": 2} else [None, run.protocol]
+    protocols = [None, run.protocol]
     if draw.method == "sgd":
         protocols = [None, "server", {"first": 1}, {"first": 2}, {"batches": "speed"}]
     outages = {"faults": {"crash_every_s": 20.0, "down_s": 1.0}}

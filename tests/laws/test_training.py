@@ -57,7 +57,7 @@ UNITS_PER_GRADIENT = {"gradients": 1, "samples": 2, "epochs": 2 / 96, "tokens": 
 IN_LOCKSTEP = {
     "gossip": decentral.Rounds(mixing="matchings", local_steps=3),
     "adpsgd": decentral.Rounds(mixing="random_pairs"),
-    "local_sgd": decentral.Rounds(participants=2),
+    "fedavg": decentral.Federated(concurrency=2, quorum=2),
     "async_local_sgd": decentral.Federated(quorum=N_WORKERS),
     "decoupled_diloco": decentral.Federated(quorum=N_WORKERS),
     "dfa": decentral.Pipeline(micro_batches=2),

@@ -76,7 +76,7 @@ def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
     ("algorithm", "protocol", "executor"),
     [
         (dc.FedBuff(0.1, local_steps=2), None, "sequential"),
-        (dc.LocalSGD(0.1, local_steps=2), dc.Rounds(participants=1), "batched"),
+        (dc.FedAvg(0.1, local_steps=2, clients=1), None, "batched"),
         (dc.DiLoCo(0.1, local_steps=2), None, "sequential"),
         (dc.A2CiD2(0.1, step_sizes="paper"), None, "batched"),
         (dc.GradientTracking(0.1), None, "sequential"),

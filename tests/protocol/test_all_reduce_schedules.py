@@ -12,7 +12,7 @@ import decentral
 from decentral import AllReduce, Cluster, Links, cost
 from decentral.cluster import NodeLinks, TableLinks
 from decentral.protocol import StepCosts
-from tests.helpers.networks import joined
+from tests.helpers.networks import joined, server_site
 from tests.helpers.paths import DATA
 from tests.helpers.timelines import rows, timeline
 
@@ -328,7 +328,7 @@ def test_a_server_and_a_spanning_tree_avoid_lossy_links(lossy_worker, latency_s)
         edge.update(latency_s=latency_s, loss=0.5 * (lossy_worker in ends), **{RATE: 1e4})
     graph.edges[1, 2]["loss"] = 0.9
     topology, cluster = joined(graph)
-    assert cluster.server_site_for(8) not in (lossy_worker, 1, 2)
+    assert server_site(topology, cluster) not in (lossy_worker, 1, 2)
 
     protocol = decentral.SpanningTree(root=1)
     requirements = decentral.SGD().requirements(None)

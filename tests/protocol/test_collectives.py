@@ -97,7 +97,6 @@ PROTOCOLS = {
     "average, ring": (Rounds(collective="ring"), "average", "ring"),
     "average, tree": (Rounds(collective="tree"), "average", "tree"),
     "average, gather": (Rounds(), "average", "gather"),
-    "average, participants": (Rounds(participants=4, collective="ring"), "average", "ring"),
     "all-reduce, ring": (AllReduce(overlap=0.7, collective="ring"), "gradient", "ring"),
     "all-reduce, tree": (AllReduce(first=5, collective="tree"), "gradient", "tree"),
     "overlapped, ring": (Overlapped(collective="ring"), "batches", "ring"),
@@ -127,7 +126,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
         rng = np.random.default_rng(seed)
         n = int(rng.integers(5, 11))
         random = RandomNetwork(rng, n)
-        crashes = seed % 2 and "participants" not in name
+        crashes = seed % 2
         cluster = Cluster(
             # Short gradients keep the bound on the total tight.
             compute=1.0 if has_barrier else 0.2,

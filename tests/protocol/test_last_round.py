@@ -59,7 +59,7 @@ def test_only_complete_rounds_are_synchronized(gradients, rounds, latency_s):
     [
         (Rounds(), "average", "average"),
         (Rounds(), "mix", "mix"),
-        (Rounds(participants=2), "average", "average"),
+        (Federated(concurrency=2, quorum=2), "sync", "aggregate"),
         (Federated(quorum=4), "sync", "respond"),
     ],
 )
@@ -72,7 +72,7 @@ def test_a_budget_gives_all_workers_the_same_steps_in_the_last_round(
     environment = environment_of(
         protocol, pattern, Cluster(speeds=(1.0, 0.1, 0.5, 3.0), links=links)
     )
-    participants = getattr(protocol, "participants", None) or 4
+    participants = getattr(protocol, "concurrency", None) or 4
     for seed in range(3):
         whole_round = protocol.timeline(environment, StopAtGradients(3 * participants), seed)
         trace = protocol.timeline(environment, StopAtGradients(4 * participants + 1), seed)
@@ -111,7 +111,7 @@ def test_a_budget_does_not_divide_the_two_halves_of_an_update(gradients):
 def test_every_kind_of_round_is_completed():
     assert events(Rounds(), "mix", 24, mixings=3).counts["mix"] == 6
     assert events(Rounds(), "pairs", 24).counts["exchange"] == 4
-    assert events(Rounds(participants=2), "average", 24).counts["average"] == 4
+    assert events(Federated(concurrency=2, quorum=2), "sync", 24).counts["aggregate"] == 4
     assert events(Rounds(round_s=2.5), "average", 16, Cluster()).counts["average"] == 2
     assert events(Rounds(overlap=True, local_steps=1), "mix", 8).counts["mix"] == 2
 

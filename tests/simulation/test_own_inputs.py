@@ -6,6 +6,7 @@ import optax
 import pytest
 
 import decentral
+from tests.helpers.networks import joined, server_site
 
 PROBLEM = decentral.problem.quadratic(n=4, d=2)
 
@@ -110,7 +111,7 @@ def test_the_default_server_is_on_a_router_only_if_it_escapes_no_limit(with_nic,
     nx.add_path(graph, "arb", latency_s=0.1)
     graph.nodes["r"]["workers"] = 0
     nx.set_node_attributes(graph, dict.fromkeys(with_nic, 10.0), "nic_bytes_per_s")
-    assert decentral.load_cluster(graph).server_site_for(2) == site
+    assert server_site(*joined(graph), size_bytes=1) == site
 
 
 def test_an_argument_of_an_optimizer_function_cannot_shadow_a_setting():

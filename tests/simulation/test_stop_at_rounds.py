@@ -23,7 +23,7 @@ def run(algorithm, protocol=None, stop=None, **options):
     [
         (decentral.DPSGD(SGD), None, "mix", 5),
         (decentral.DPSGD(SGD), decentral.Rounds(overlap=True), "mix", 5),
-        (decentral.LocalSGD(SGD), decentral.Rounds(local_steps=3, participants=2), "average", 5),
+        (decentral.FedAvg(SGD, local_steps=3, clients=2), None, "aggregate", 5),
         (decentral.Gossip(SGD), decentral.Rounds("matchings"), "exchange", 10),
         (decentral.SGD(SGD), decentral.AllReduce(accumulate=2), "step", 5),
     ],

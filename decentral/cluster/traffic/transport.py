@@ -110,7 +110,7 @@ class LinkTable:
         seed: int,
         *,
         places: np.ndarray | None = None,
-        dedicated_nics: Mapping[int, float] | None = None,
+        dedicated_nics: Mapping[int, tuple[float, float]] | None = None,
     ) -> LinkTable:
         """Create the table of the directed links from ``source[k]`` to ``target[k]``.
 
@@ -126,8 +126,8 @@ class LinkTable:
                 worker that stands in for worker or server k. The stand-in determines the location
                 and the capacity of the network interface (NIC).
             dedicated_nics: A dict that gives some workers or servers a NIC of their own. It maps
-                their indices to the capacities in bytes per second. Such a NIC carries all messages
-                of its owner, and replaces the NIC in the link model.
+                their indices to the outgoing and incoming capacities in bytes per second. Such a
+                NIC carries all messages of its owner, and replaces the NIC in the link model.
         """
         source = np.asarray(source, np.int64)
         target = np.asarray(target, np.int64)
@@ -151,11 +151,12 @@ class LinkTable:
         rates[source == target, 1:] = np.inf
         sender_nic = np.where(is_local, _FIRST_PORT + source, sender_nic)
         receiver_nic = np.where(is_local, _FIRST_PORT + target, receiver_nic)
-        for owner, bytes_per_s in (dedicated_nics or {}).items():
+        for owner, (up, down) in (dedicated_nics or {}).items():
             # Negative numbers cannot collide with the NICs of the link model.
             sender_nic = np.where(source == owner, ~owner, sender_nic)
             receiver_nic = np.where(target == owner, ~owner, receiver_nic)
-            rates[source == owner, 1] = rates[target == owner, 2] = bytes_per_s
+            rates[source == owner, 1] = up
+            rates[target == owner, 2] = down
 
         lines = np.broadcast_to(NO_RESOURCE, rates.shape)
         if links.shares_lines:

@@ -17,6 +17,7 @@ from decentral.protocol.collectives import GLOBAL_MODEL_NEEDS
 from decentral.protocol.engine.context import Context, Message, Slot
 from decentral.protocol.engine.event_loop import Simulator
 from decentral.protocol.engine.node import Node, NodeProtocol
+from decentral.protocol.servers.counting import CountingServer, counting_ops
 from decentral.protocol.servers.server_links import server_place, star_links
 from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, UNUSED_PULL, Op
 
@@ -97,7 +98,7 @@ class GradientWorker(Node):
             self._pull()
 
 
-class ParameterServer(Node):
+class ParameterServer(CountingServer):
     """The node that holds the global model and applies the workers' gradients.
 
     Attributes:
@@ -121,9 +122,19 @@ class ParameterServer(Node):
         # the buffer slot of the parameters last sent to each worker
         self._slots: dict[int, Slot] = {}
         self._n_requests = 0
+        self._accepted: set[int] = set()  # the workers whose latest gradient was applied
 
     def on_start(self) -> None:
         """Do nothing, because the workers ask for the first parameters."""
+
+    def active_clients(self) -> int:
+        """Return the number of workers that are up, and whose gradients are not discarded."""
+        max_delay = self.protocol.max_delay
+        if max_delay == 1:  # Each update then builds on the previous one, as with a batch of one.
+            return 1
+        # After max_delay updates, it is too late for the workers that have not yet contributed.
+        may_be_late = max_delay is not None and self.version >= max_delay
+        return len(self.present(self._accepted if may_be_late else range(self.ctx.n_workers)))
 
     def request_parameters(self, worker: int) -> None:
         """Send the parameters once all gradients that arrive at this instant are applied."""
@@ -203,7 +214,11 @@ class ParameterServer(Node):
         took_ns = ctx.now_ns - finished_ns
         if not self._accepts(message):  # The gradient is lost or too stale.
             ctx.execute(ABANDON, worker, message.slot, took_ns=took_ns)
+            if not message.lost:
+                self._accepted.discard(worker)
         elif batch_size is None:
+            self._accepted.add(worker)
+            self.count_clients(worker)
             ctx.execute(PUSH, worker, 0, message.slot, took_ns=took_ns)  # Server 0 applies it.
             self.version += 1
         else:
@@ -337,10 +352,7 @@ class Server(NodeProtocol):
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
         n = environment.topology.n
-        size = environment.costs.model_bytes
-        return star_links(
-            environment, range(n), [n] * n, self.server_places(environment), (size, size), seed
-        )
+        return star_links(environment, range(n), [n] * n, self.server_places(environment), seed)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain.
@@ -349,9 +361,10 @@ class Server(NodeProtocol):
         protocol's setting ``batch`` is not None, they describe a server that applies that many
         gradients in one update.
         """
-        return (
-            (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP, UNUSED_PULL)
-        )
+        if self.batch is not None:
+            return SUBMIT, STEP, UNUSED_PULL
+        counting = counting_ops(environment, leaves_out_clients=self.max_delay is not None)
+        return PULL, EVALUATE, ABANDON, PUSH, *counting
 
     def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types that the trace omits, because a replay does not need them.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from decentral.cluster.links import TableLinks
+from decentral.cluster.traffic.server_sites import server_nic
 from decentral.cluster.traffic.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput
 from decentral.protocol.base import Environment
@@ -32,14 +33,12 @@ def star_links(
     clients: Sequence[int],
     servers: Sequence[int],
     host_workers: Sequence[int],
-    sizes: tuple[float, float],
     seed: int,
 ) -> LinkTable:
     """Return the uplinks from each client to its entry of ``servers``, followed by the downlinks.
 
     The n workers are followed by the servers, of which the global one has the rank n. Each server
-    is at the site of its entry of ``host_workers``. ``sizes`` holds the bytes of an
-    upload and of a reply.
+    is at the site of its entry of ``host_workers``.
     """
     n = environment.topology.n
     cluster = environment.cluster_or_default
@@ -50,12 +49,6 @@ def star_links(
     host_of_node = np.concatenate([np.arange(n), host_workers])
     worker_sites = link_model.site_of(np.arange(n)).tolist()
     nic_bytes_per_s = cluster.server_nic_bytes_per_s
-    if nic_bytes_per_s is None:
-        # A server gets the fastest NIC at its site, and a regional one only looks at its clients.
-        for server, host in enumerate(host_workers, n):
-            workers = np.arange(n) if server == n else np.array(clients)[np.equal(servers, server)]
-            is_at_site = link_model.site_of(workers) == worker_sites[host]
-            host_of_node[server] = link_model.fastest_first(workers[is_at_site])[0]
     if server_site not in worker_sites:
         # No worker is there, so an imaginary worker n hosts the server.
         if (
@@ -72,13 +65,15 @@ def star_links(
             )
         link_model = link_model.placed([*worker_sites, server_site])
         host_of_node[n] = n
-    # With a given capacity, every server has a NIC of its own.
-    server_nics = (
-        None
-        if nic_bytes_per_s is None
-        else dict.fromkeys(range(n, len(host_of_node)), nic_bytes_per_s)
-    )
-    sizes_bytes = np.repeat(sizes, len(clients))
+    server_nics = {}
+    for server in range(n, len(host_of_node)):
+        # A regional server only looks at the NICs of its own clients.
+        workers = np.arange(n) if server == n else np.array(clients)[np.equal(servers, server)]
+        workers = np.append(workers, host_of_node[server])
+        sites = link_model.site_of(workers)
+        if nic := server_nic(link_model, workers[sites == sites[-1]], nic_bytes_per_s):
+            server_nics[server] = nic
+    sizes_bytes = np.repeat(environment.server_bytes, len(clients))
     return LinkTable.between(
         link_model,
         source,

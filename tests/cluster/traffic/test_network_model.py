@@ -139,19 +139,19 @@ def random_cluster(rng):
     return Cluster(compute, models[rng.integers(4)].for_workers(N), faults)
 
 
-def with_fastest_nics(links, places, transfers):
-    """Move each server to the fastest NIC at its site, which for a regional one is a client's."""
-    places = list(places)
+def nic_rates_of(links, places, transfers):
+    """Return the outgoing and incoming rates by rank. A server gets the fastest at its site."""
+    rates = np.array(links.nic_rates(np.array(places)))
     for server in range(N, len(places)):
         clients = {transfer.link.source for transfer in transfers if transfer.link.target == server}
         workers = np.array([k for k in range(N) if server == N or k in clients], int)
         at_site = workers[links.site_of(workers) == links.site_of(np.array([places[server]]))]
         if len(at_site):
-            places[server] = links.fastest_first(at_site)[0]
-    return places
+            rates[:, server] = rates[:, at_site].max(axis=1)
+    return rates
 
 
-def capacities_used(links, places, link):
+def capacities_used(links, places, nic_rates, link):
     """Return the finite capacities that a link's messages use, by name.
 
     They are derived from the link model's settings.
@@ -161,7 +161,7 @@ def capacities_used(links, places, link):
     used = {("link", link.row): links.base(ends[:1], ends[1:])[1][0]}
     owners = links.site_of(ends).tolist() if isinstance(links, NodeLinks) else ranks
     if owners[0] != owners[1]:
-        outgoing, incoming = links.nic_rates(ends)
+        outgoing, incoming = nic_rates[:, list(ranks)]
         used["out", owners[0]] = outgoing[0]
         used["out" if links.duplex == "half" else "in", owners[1]] = incoming[1]
     return {name: capacity for name, capacity in used.items() if capacity < math.inf}
@@ -181,8 +181,11 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
         _, transfers, places = observe(
             protocol, topology, cluster, stop_s, seed, **SIZES, **requirements
         )
-        places = with_fastest_nics(cluster.links, places, transfers)
-        uses = [capacities_used(cluster.links, places, transfer.link) for transfer in transfers]
+        nic_rates = nic_rates_of(cluster.links, places, transfers)
+        uses = [
+            capacities_used(cluster.links, places, nic_rates, transfer.link)
+            for transfer in transfers
+        ]
         transfers, uses = (
             [t for t, used in zip(transfers, uses, strict=True) if used],
             list(filter(None, uses)),

@@ -21,6 +21,7 @@ from decentral.protocol.stop import StopAtGradients, StopAtTime
 from decentral.topology import Topology, named, named_directed
 from tests.helpers import timelines
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
+from tests.helpers.networks import server_site
 from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start
 
 
@@ -311,7 +312,7 @@ def test_the_matchmaker_and_the_server_have_the_shortest_longest_round_trip(seed
     inputs = named("ring", n=12), Requirements(), decentral.load_cluster(network)
     environment = Rendezvous().environment(*inputs)
     center = min(nx.center(network, weight="latency_s"))
-    assert environment.matchmaker == environment.server_site == center
+    assert environment.matchmaker == server_site(inputs[0], inputs[2]) == center
     assert Rendezvous(pairing="released").environment(*inputs).matchmaker == 0
 
 

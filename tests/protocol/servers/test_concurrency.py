@@ -127,7 +127,7 @@ def test_a_sampled_client_starts_from_the_current_model(executor):
 
 @pytest.mark.parametrize(
     "others",
-    [{"regions": 2}, {"quorum": 2}, {"grace_s": 1.0}, {"overlap": True}, {"concurrency": 0}],
+    [{"regions": 2}, {"quorum": 3}, {"grace_s": 1.0}, {"overlap": True}, {"concurrency": 0}],
 )
 def test_unsupported_settings_are_rejected(others):
     with raises_invalid("protocol.concurrency"):

@@ -1,6 +1,7 @@
 """A server's NIC does not follow the order of the workers, and a note says if it limits a run."""
 
 import itertools
+from dataclasses import replace
 
 import networkx as nx
 import pytest
@@ -8,7 +9,7 @@ import pytest
 import decentral
 from decentral import Cluster, Links
 from decentral.protocol import StepCosts
-from tests.helpers.networks import joined
+from tests.helpers.networks import joined, server_site
 
 COSTS = StepCosts(message_bytes=1000, reply_bytes=1000, model_bytes=1000)
 PROTOCOLS = {
@@ -34,13 +35,12 @@ def test_the_order_of_the_workers_does_not_change_the_throughput(name):
 
 
 @pytest.mark.parametrize("fast_site", range(4))
-def test_of_equally_central_sites_the_server_takes_the_one_with_the_fastest_nic(fast_site):
+def test_the_server_takes_the_site_with_the_fastest_nic(fast_site):
     graph = nx.path_graph(4)
     nx.set_edge_attributes(graph, 0.1, "latency_s")
     nx.set_node_attributes(graph, 1e3, "nic_bytes_per_s")
     graph.nodes[fast_site]["nic_bytes_per_s"] = 1e5
-    _, cluster = joined(graph)
-    assert cluster.server_site_for(4) == (2 if fast_site == 2 else 1)
+    assert server_site(*joined(graph)) == fast_site
 
 
 def test_each_regional_server_takes_the_fastest_nic_of_its_region():
@@ -75,3 +75,36 @@ def test_a_note_names_the_setting_if_the_default_nic_limits_a_run(
     methods = [decentral.FedBuff(0.01, local_steps=1)]
     runs = decentral.compare(problem, "complete", methods, cluster=cluster, stop=100.0)
     assert ("cluster.server_nic_bytes_per_s" in runs.table()) == has_note
+
+
+def test_a_server_gets_the_fastest_rate_of_each_direction():
+    protocol, algorithm = PROTOCOLS["server"]
+    cluster = Cluster(links=Links(up_bytes_per_s=(1.0, 2.0), down_bytes_per_s=(20.0, 3.0)))
+    topology = decentral.topology.named("complete", n=2)
+    table = protocol.links(
+        protocol.environment(topology, algorithm.requirements(None), cluster, COSTS), 0
+    )
+    capacities = table.capacity_bytes_per_s[table.resources]
+    assert (capacities[table.source == 2, 1] == 2.0).all()
+    assert (capacities[table.target == 2, 2] == 20.0).all()
+
+
+@pytest.mark.parametrize("narrow_site", [0, 3])
+def test_a_server_avoids_the_site_with_narrow_lines_even_if_that_is_more_central(narrow_site):
+    graph = nx.complete_graph(5)
+    for *ends, edge in graph.edges(data=True):
+        is_narrow = narrow_site in ends
+        edge["latency_s"] = 0.019 if is_narrow else 0.02
+        edge["bandwidth_bytes_per_s"] = 100.0 if is_narrow else 1e9
+    assert server_site(*joined(graph)) != narrow_site
+    topology, cluster = joined(graph)
+    assert server_site(topology, replace(cluster, server_site=narrow_site)) == narrow_site
+
+
+def test_the_shortlist_of_a_large_network_has_the_center_and_the_widest_site():
+    graph = nx.path_graph(101)
+    nx.set_edge_attributes(graph, 0.01, "latency_s")
+    assert server_site(*joined(graph)) == 50
+    nx.set_node_attributes(graph, 1e3, "nic_bytes_per_s")
+    graph.nodes[99]["nic_bytes_per_s"] = 1e5
+    assert server_site(*joined(graph)) == 99

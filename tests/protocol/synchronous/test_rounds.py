@@ -116,34 +116,6 @@ def test_local_steps_come_from_the_algorithm_or_the_protocol():
     }
 
 
-@pytest.mark.slow
-def test_some_clients_take_part_and_all_have_their_mean():
-    """In FedAvg, each round samples three of the eight clients anew, and each takes two steps."""
-    protocol, problem = (
-        Rounds(participants=3),
-        Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2)),
-    )
-    result = simulate(
-        problem,
-        named("ring", n=8),
-        LocalSGD({"kind": "sgd", "learning_rate": 1.0}, local_steps=2),
-        protocol,
-        stop=400.0,
-        record=Record(count=200, states=True),
-    )
-    gradients, rounds = result.trace.gradients_of_workers, result.trace.counts["average"]
-    assert gradients.sum() == 2 * 3 * rounds
-    assert result.metrics["messages"][0, -1] == 2 * (3 - 1) * rounds
-    assert 0.6 * 2 * rounds * 3 / 8 < gradients.min() <= gradients.max() < 1.4 * 2 * rounds * 3 / 8
-    means = np.array([state.x for state in result.states[1:]])
-    np.testing.assert_array_equal(means, means[:, :1].repeat(8, axis=1))
-    # A step of size 1 takes each client to its own minimizer, so these are sums of three
-    # integers from 0 to 7.
-    chosen = means[:, 0, 0] * 3 / 2
-    np.testing.assert_allclose(chosen, np.round(chosen), atol=1e-9)
-    assert len(np.unique(np.round(chosen))) > 10
-
-
 def test_equal_times_take_as_many_gradients_as_fit():
     """In a round of 2 s, workers of speeds 1, 2 and 0.4 finish 2, 4 and 0 gradients.
 
@@ -749,21 +721,6 @@ def test_a_conserved_sum_needs_columns_that_sum_to_one():
         rounds.environment(named("path", n=3), Requirements(patterns=("mix",)))
     with raises_invalid("protocol.mixing", "'metropolis'"):
         rounds.environment(named("path", n=3), Requirements(patterns=("mix",), conserved_sum=True))
-
-
-def test_idle_clients_receive_no_mean_across_a_partition():
-    protocol, asked = Rounds(participants=1), Requirements(patterns=("average",))
-    apart = Cluster(faults=Faults(partitions=((2.5, 99.0, 2),)))
-    assert (
-        protocol.timeline(
-            protocol.environment(named("ring", n=4), asked, apart), StopAtTime(9.0), 0
-        ).counts["average"]
-        == 2
-    )
-    with raises_invalid("protocol.participants"):
-        protocol.environment(
-            named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0))
-        )
 
 
 @pytest.mark.parametrize(
