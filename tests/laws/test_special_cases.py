@@ -274,7 +274,8 @@ def test_replicas_add_the_all_reduce_of_their_stage_to_one_pipeline(draw, collec
     steps, _, _ = events_of(
         first_stage, "complete", dc.SGD(RATE), protocol, cluster={"links": links}, stop=STOP
     )
-    assert replicated.horizon_s - alone.horizon_s == pytest.approx(steps.duration_s[0], rel=1e-6)
+    # The all-reduce of the last stage shares its NICs with the last errors.
+    assert replicated.horizon_s - alone.horizon_s == pytest.approx(steps.duration_s[0], rel=0.01)
 
 
 @pytest.mark.law(["diloco"])
