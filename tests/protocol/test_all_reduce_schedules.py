@@ -356,6 +356,15 @@ def test_a_result_names_its_schedule_and_the_edges_that_it_lacks():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("collective", "shape"), [("auto", "tree"), ("ring", "ring")])
+def test_a_note_names_the_schedule_of_a_gather(collective, shape):
+    cluster = {"compute": 1.0, "links": {"latency_s": 0.5}}
+    protocol = decentral.Rounds(collective=collective)
+    price = decentral.cost.price("sparse_loco", cluster, protocol, workers=8, parameters=1e6)
+    assert price.network_notes[0].endswith(f"so they are gathered along a {shape}.")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["all_reduce", "diloco", "gossip", "dpsgd", "fedbuff"])
 def test_why_names_the_line_that_limits_a_step(method):
     network = nx.Graph()
