@@ -783,12 +783,20 @@ class SharedAllReduce(NamedTuple):
 
 
 def concurrent_all_reduces(
-    environment: Environment, kind: str, groups: np.ndarray, sizes_bytes: Sequence[float], seed: int
+    environment: Environment,
+    kind: str,
+    groups: np.ndarray,
+    sizes_bytes: Sequence[float],
+    chains: list[tuple[int, int, float]],
+    seed: int,
 ) -> list[SharedAllReduce]:
     """Return the all-reduces of several groups of workers, which may run at the same time.
 
-    ``groups`` has the shape ``(groups, members)``. A tree can be the fastest schedule alone, but
-    sends more through a shared NIC. The kind ``"auto"`` takes rings unless they end later together.
+    ``groups`` has the shape ``(groups, members)``. ``chains`` lists, member by member, the messages
+    that pass from group to group, and for which the next group's all-reduce waits.
+
+    A tree can be the fastest schedule alone, but sends more through a shared NIC, and leaves less
+    of it to the chains. The kind ``"auto"`` takes rings unless they end later together.
     """
     links = environment.cluster_or_default.links
 
@@ -807,7 +815,9 @@ def concurrent_all_reduces(
     def end_ns(all_reduces: list[SharedAllReduce]) -> float:
         messages = [message for each in all_reduces for message in each.messages]
         further_ns = [each.further_ns for each in all_reduces for _ in each.messages]
-        return (arrivals_ns(messages) + further_ns).max()
+        own_ns, chained_ns = np.split(arrivals_ns(messages + chains), [len(messages)])
+        chains_ns = chained_ns.reshape(groups.shape[1], -1).sum(axis=1)
+        return (own_ns + further_ns).max() + chains_ns.max()
 
     is_left_to_nccl = environment.costs.replicas and is_data_center(environment.cluster_or_default)
     kinds = ["ring", "auto"] if kind == "auto" and not is_left_to_nccl else [kind]

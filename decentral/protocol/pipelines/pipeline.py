@@ -622,7 +622,12 @@ class Pipeline(NodeProtocol):
         before_update = []
         if n > stages and not self.gossip_every:
             groups = np.arange(n).reshape(-1, stages).T
-            pools = concurrent_all_reduces(environment, self.collective, groups, stage_bytes, seed)
+            # In a flush, each stage sends its last error while its all-reduce begins.
+            flushes = self.completed(environment.requirements).has_flushes
+            backward = _batch_links(environment)[n - n // stages :] if flushes else []
+            pools = concurrent_all_reduces(
+                environment, self.collective, groups, stage_bytes, backward, seed
+            )
             before_update += [Meeting(pool.messages, "pool", pool.further_ns) for pool in pools]
         if costs.joint_bytes:
             for first in range(0, n, stages):

@@ -382,6 +382,20 @@ def test_replicas_use_the_chosen_collective(collective, update_s):
     assert trace.time_s[steps[trace.operands[steps, 0] == 0]].tolist() == [update_s, 2 * update_s]
 
 
+def test_replicas_take_no_tree_that_delays_the_last_errors_by_more_than_it_gains():
+    """Alone, the tree is faster. But its messages leave an error less of the NIC than a ring's."""
+    cluster = Cluster(links=Links(latency_s=0.1, nic_bytes_per_s=100.0))
+
+    def update_s(collective, error_bytes):
+        sizes = {"activation_bytes": ((0, error_bytes),) * 3, "stage_bytes": (400,) * 4}
+        trace = run(Pipeline("gpipe", collective=collective), 4, 40.0, 16, cluster, **sizes)
+        steps = rows(trace, "step")
+        return trace.time_s[steps[trace.operands[steps, 0] == 0]][0]
+
+    assert update_s("auto", 0) == update_s("tree", 0) < update_s("ring", 0)
+    assert update_s("auto", 100) == update_s("ring", 100) < update_s("tree", 100)
+
+
 def test_the_shape_is_known_before_a_batch_comes_through():
     """A batch has reached the last stage of the second pipeline, but not that of the first."""
     trace = run(LOCKSTEP, 3, 40.0, 2, Cluster(speeds=(0.02, 0.02, 0.02, 1.0, 1.0, 1.0)))
