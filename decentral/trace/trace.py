@@ -632,7 +632,7 @@ class Trace:
         columns.add(self)
         return columns.hexdigest(self, self.horizon_s)
 
-    @property
+    @cached_property
     def hashes(self) -> tuple[str, ...]:
         """One hash per seed, computed like :attr:`hash` from that seed's events alone."""
         return tuple(self.of_seed(index).hash for index in range(len(self.seed_runs)))
