@@ -214,6 +214,22 @@ def test_a_long_list_runs_in_equal_batches_of_one_program_and_resumes(tmp_path, 
     assert len({(executor.program, executor.shapes) for executor in batches[2:]}) == 1
 
 
+def test_batches_with_different_events_share_one_program(tmp_path, monkeypatch):
+    tuning = importlib.import_module("decentral.experiment.tuning.search")
+    run_to_end = tuning.run_to_end
+    batches = []
+
+    def run_trials(simulation, **options):
+        batches.append((simulation.executor.program, simulation.executor.shapes))
+        run_to_end(simulation, **options)
+
+    monkeypatch.setattr(tuning, "run_to_end", run_trials)
+    rates = np.geomspace(4.0, 1.0, 17).tolist()
+    call(tmp_path, tune={"protocol.exchanges_per_time_unit": rates, "seeds": 1})
+    first, second = batches
+    assert second == first
+
+
 def test_trials_run_in_smaller_batches_if_memory_is_short(tmp_path, monkeypatch):
     tuning = importlib.import_module("decentral.experiment.tuning.search")
     memory = importlib.import_module("decentral.simulation.memory")
@@ -225,14 +241,14 @@ def test_trials_run_in_smaller_batches_if_memory_is_short(tmp_path, monkeypatch)
         run_to_end(simulation, **options)
 
     def require_memory(bytes_by_purpose, advice):
-        if "the state of 16 workers" in bytes_by_purpose:
+        if "the state of 32 workers" in bytes_by_purpose:
             raise decentral.errors.Conflict("memory", advice)
         return 0.0
 
     monkeypatch.setattr(tuning, "run_to_end", run_trials)
     monkeypatch.setattr(memory, "require_memory", require_memory)
-    call(tmp_path, tune={"learning_rate": [0.01, 0.02, 0.03, 0.04], "seeds": 1})
-    assert batches == [("batched", 2)] * 2
+    call(tmp_path, tune={"learning_rate": [0.01, 0.02, 0.03, 0.04], "seeds": 2})
+    assert batches == [("batched", 4)] * 2
 
 
 def test_the_code_of_each_kind_of_group_event_is_an_input(tmp_path, monkeypatch):
