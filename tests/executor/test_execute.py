@@ -621,3 +621,34 @@ def test_a_wave_copies_no_bank(protocol, algorithm, d):
         if leaf.shape[0] > seeds  # A server's state is no larger than the operand of one event.
     }
     assert not [banks[shape] for shape in copied if shape in banks], run.executor.plan.widths
+
+
+@pytest.mark.slow
+def test_a_wave_does_not_move_an_array_that_no_event_uses():
+    @decentral.pytree
+    class WithTable(decentral.Algorithm):
+        def init(self, params, key):
+            return params, jnp.ones(1013)
+
+        def update(self, state, gradient, key):
+            return state[0] - 0.1 * gradient, state[1]
+
+        def message(self, state, local, key):
+            return state[0], state
+
+        def receive(self, state, message, mine, weight):
+            return (message + mine) / 2, state[1]
+
+        def eval_params(self, state):
+            return state[0]
+
+    n = 64  # With at most two gradients per wave, their whole states pass through a condition.
+    problem, algorithm = quadratic(n, d=3), WithTable()
+    environment = environment_of(Poisson(), named("ring", n=n), algorithm, problem, None)
+    trace = Poisson().timeline(environment, StopAtTime(10.0), 0)
+    run = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
+    waves = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype)
+    loop = wave_loops(run.layout.program).run_waves
+    code = loop.lower(run.executor.banks, waves, 0, 0, run.layout.context).compile().as_text()
+    operations = set(re.findall(r"= \w+\[[\d,]*1013[\d,]*\]\S* ([\w-]+)\(", code))
+    assert operations - {"get-tuple-element"} == {"parameter"}
