@@ -63,9 +63,7 @@ if __name__ == "__main__":
     ]
     for name, algorithm in METHODS.items():
         ratios = np.sort([slowdown(graph, algorithm) for graph in graphs])
-        print(
-            f"{name}: the median slowdown is {np.median(ratios):.2f}, and the largest are {ratios[-6:].round(2)}"
-        )
+        print(f"{name}: median slowdown {np.median(ratios):.2f}, largest {ratios[-6:].round(2)}")
     large = {
         "ring": nx.cycle_graph(300),
         "small world": nx.connected_watts_strogatz_graph(300, 4, 0.2, seed=0),

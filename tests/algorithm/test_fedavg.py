@@ -179,6 +179,6 @@ FEDBUFF = dc.FedBuff(0.01, local_steps=1, buffer=2)
 def test_statistics_advance_like_those_of_one_client(algorithm, protocol, cluster):
     options = {"cluster": cluster, "stop": 100.0, "record": ONCE}
     result = dc.simulate(clients("workers"), "complete", algorithm, protocol, **options)
-    # A stale client cannot move the statistics beyond its own, which costs sampled clients a little.
+    # A stale client cannot move the statistics beyond its own, which slows a sample a little.
     fewest_passes = 80 if getattr(protocol, "concurrency", None) else 95
     assert fewest_passes < result.model_state()["passes"] < 101
