@@ -517,7 +517,8 @@ def _streaming_trees(
     # The last axis has the latencies to the parent and from it.
     hops_ns = np.zeros((*trees.shape, 2))
     hops_ns[tree, child] = table.empty_latency_ns[rows].reshape(2, -1).T
-    up_ns, down_ns = np.moveaxis(list(map(sums_to_root, hops_ns, trees)), -1, 0)
+    paths_ns = [sums_to_root(hops_ns[index], parents) for index, parents in enumerate(trees)]
+    up_ns, down_ns = np.array(paths_ns).transpose(2, 0, 1)
     first_byte_ns = (up_ns.max(axis=1, keepdims=True) + down_ns).max(axis=0)
     latency_ns = first_byte_ns.max()
     parts = np.ones(len(rows))  # The parts that go to each parent, and then to each child.

@@ -123,7 +123,7 @@ def _routers(
     # A server must not escape the limits of NICs by moving to a router that has none.
     n = len(worker_sites)
     rates = links.placed([*worker_sites.tolist(), *routers]).nic_rates(np.arange(n + len(routers)))
-    is_limited = np.isfinite(rates).any(axis=0)
+    is_limited = np.isfinite(np.minimum(*rates))
     return np.compress(is_limited[n:] == is_limited.any(), routers).tolist()
 
 
