@@ -232,6 +232,11 @@ def test_collectives_pay_the_tcp_window_and_the_host_costs():
     assert collective_s(links, 4, "ring", gathers=True) == pytest.approx(3 * (0.06 + 1 + 0.1))
 
 
+def test_a_gather_on_a_tree_sends_each_member_the_messages_that_it_lacks():
+    schedule = fastest_schedule(Links(0.05), np.arange(6), SIZE, 0, "tree", gathers=True)
+    assert np.bincount(schedule.target, schedule.sent_bytes).tolist() == [5 * SIZE] * 6
+
+
 def test_the_messages_of_a_step_share_a_nic():
     half = Links(0.05, nic_bytes_per_s=1e3, duplex="half")
     assert collective_s(half, 4, "ring") == pytest.approx(6 * (0.05 + 2 * 0.25))

@@ -145,6 +145,31 @@ def test_a_distant_or_narrow_straggler_delays_nobody(latency_s, nic_bytes_per_s)
     assert updates_s(latency_s, nic_bytes_per_s) == updates_s(0.05, 1e5)
 
 
+def test_a_straggler_gets_the_result_while_the_members_do():
+    """Two members need 1 s and two latencies, and the straggler needs 1 s and one latency."""
+    compute = RecordedTimes(values=((1.0, 1.0, 9.0), (1.0, 9.0, 1.0)))
+    cluster = Cluster(compute, Links(0.5, 1000.0))
+    tree, ring = (
+        run(AllReduce(first=2, collective=kind), cluster, 3, 7.0) for kind in ("tree", "ring")
+    )
+    # The tree's root has all bytes one latency before the end, so the straggler loses no time.
+    assert steps_of(tree).time_s.tolist() == [3.0, 6.0]
+    assert steps_of(ring).time_s.tolist() == [3.0, 6.5]
+
+
+def test_a_download_does_not_come_from_a_straggler_that_waits_for_the_result():
+    """Worker 2 returns next to worker 1, but only the distant worker 0 has the latest model."""
+    links = TableLinks(np.array([[0, 5, 5], [5, 0, 0.1], [5, 0.1, 0]]))
+    faults = Faults(down=((2, 0.5, 2.5),))
+    cluster = Cluster(Constant(1.0), links, speeds=(1.0, 0.01, 0.01), faults=faults)
+    protocol = AllReduce(first=1)
+    costs = StepCosts(model_bytes=1000, state_bytes=1000)
+    environment = protocol.environment(named("complete", n=3), REQUIREMENTS, cluster, costs)
+    trace = protocol.timeline(environment, StopAtTime(10.0), 0)
+    is_download = trace.op == [op.name for op in trace.ops].index("fetch")
+    assert trace.operands[is_download, :2].tolist() == [[2, 0]]
+
+
 def step_seconds(trace, n):
     """Return each worker's total duration of the rounds in whose step it took part."""
     trace, seconds, before = steps_of(trace), np.zeros(n), 0.0
