@@ -686,11 +686,12 @@ class Collective:
         is timed as if it were the only one, so that no receiver delays another.
 
         Returns:
-            An array of shape ``(2, receivers)``. The first row is the time from the end of the
-            all-reduce until the result has arrived, and the second is its transmission time.
+            An array of shape ``(3, receivers)``. The first row is the time from the end of the
+            all-reduce until the result has arrived, and the second is its transmission time. The
+            third is the whole time of a message that leaves only after the all-reduce.
         """
         if self._fixed_ns is not None:
-            return np.zeros((2, len(receivers)), np.int64)
+            return np.zeros((3, len(receivers)), np.int64)
         if not self._identical_links:
             return self._forwarding_ns(members, receivers)
         k = len(members)
@@ -711,7 +712,7 @@ class Collective:
         schedule = self.schedule(members)
         streaming_ns = self.attempts(members) * schedule.streaming_ns
         delays_ns = np.maximum(transmission_ns - streaming_ns, 0) + latency_ns - schedule.lead_ns
-        times_ns = np.array([delays_ns.min(axis=1), transmission_ns.min(axis=1)])
+        times_ns = np.min([delays_ns, transmission_ns, transmission_ns + latency_ns], axis=2)
         return np.rint(times_ns.clip(0, LONGEST_NS / 2)).astype(np.int64)[:, of_receiver]
 
     @cached_property

@@ -157,6 +157,21 @@ def test_a_straggler_gets_the_result_while_the_members_do():
     assert steps_of(ring).time_s.tolist() == [3.0, 6.5]
 
 
+def test_a_straggler_behind_a_partition_waits_for_one_message_after_it_heals():
+    """The partition ends at 2 s, and the message takes 0.5 s plus 1,000 bytes at 4,000 bytes/s."""
+    compute = RecordedTimes(values=((1.0, 9.0), (9.0, 1.0)))
+    cluster = Cluster(compute, Links(0.5, 4000.0), faults=Faults(partitions=((0.5, 2.0, 1),)))
+    assert steps_of(run(AllReduce(first=1), cluster, 2, 4.1)).time_s.tolist() == [1.0, 3.75]
+
+
+def test_a_straggler_behind_a_partition_gains_nothing_from_the_lead_of_a_root():
+    """The partition ends at 5 s, the message takes 1.5 s, a gradient 1 s, and the tree 2 s."""
+    compute = RecordedTimes(values=((1.0, 1.0, 99.0), (1.0, 99.0, 1.0)))
+    cluster = Cluster(compute, Links(0.5, 1000.0), faults=Faults(partitions=((0.5, 5.0, 2),)))
+    trace = run(AllReduce(first=2, collective="tree"), cluster, 3, 10.0)
+    assert steps_of(trace).time_s.tolist() == [3.0, 9.5]
+
+
 def test_a_download_does_not_come_from_a_straggler_that_waits_for_the_result():
     """Worker 2 returns next to worker 1, but only the distant worker 0 has the latest model."""
     links = TableLinks(np.array([[0, 5, 5], [5, 0, 0.1], [5, 0.1, 0]]))
