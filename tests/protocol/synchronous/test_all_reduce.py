@@ -19,6 +19,7 @@ from decentral.executor.batched.schedule import make_plan
 from decentral.protocol import Requirements, StepCosts, StopAtGradients, StopAtTime
 from decentral.protocol.synchronous.all_reduce import AllReduce, shares
 from decentral.topology import named
+from decentral.trace.trace import Trace
 from tests.helpers.cases import durations_ns, unfolded
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.rounds import CLUSTERS, check_timeline
@@ -183,6 +184,15 @@ def test_a_download_does_not_come_from_a_straggler_that_waits_for_the_result():
     trace = protocol.timeline(environment, StopAtTime(10.0), 0)
     is_download = trace.op == [op.name for op in trace.ops].index("fetch")
     assert trace.operands[is_download, :2].tolist() == [[2, 0]]
+
+
+@pytest.mark.parametrize("protocol", [AllReduce(first=2), AllReduce(accumulate=2, no_sync=False)])
+def test_a_saved_trace_keeps_its_messages(protocol, tmp_path):
+    trace = run(protocol, Cluster(Exponential(1.0)))
+    trace.save(tmp_path / "trace.npz")
+    loaded = Trace.load(tmp_path / "trace.npz")
+    assert loaded.ops == trace.ops
+    assert loaded.messages_of_events.tolist() == trace.messages_of_events.tolist()
 
 
 def step_seconds(trace, n):
