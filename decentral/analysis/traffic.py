@@ -7,7 +7,8 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.analysis.activity import Outcome, activity
-from decentral.trace.ops import MIX, SERVER, SYNC, UNKNOWN
+from decentral.analysis.events import where
+from decentral.trace.ops import MIX, SERVER, STRAGGLER_WORK, SYNC, UNKNOWN
 from decentral.trace.trace import Trace
 
 __all__ = ["Traffic", "bytes_per_link"]
@@ -97,7 +98,9 @@ def _collective_totals(
     for code, op in enumerate(trace.ops):
         if op.is_group and op.pattern != MIX.pattern:
             is_op = trace.op == code
-            messages = int(trace.messages_of_events[is_op].sum())
+            # The result of a reduction is also forwarded to the workers that did not contribute.
+            is_sent = is_op | (op.is_reduction & where(trace, lambda op: op == STRAGGLER_WORK))
+            messages = int(trace.messages_of_events[is_sent].sum())
             size_bytes = model_bytes if op.is_reduction else message_bytes
             totals[op.name] = {
                 "events": int(is_op.sum()),

@@ -123,13 +123,11 @@ def received_messages(trace):
     """Count the messages without which the workers could not have the models that they use."""
     total = 0
     holders = set(range(trace.n_workers))  # The initial model is free.
-    fetched = set()  # the workers with a download since the latest collective
     for code, operands in zip(trace.op, trace.operands.tolist(), strict=True):
         op = trace.ops[code]
         if op.name == "fetch":
             total += 1
             holders.add(operands[0])
-            fetched.add(operands[0])
         elif op.is_of_pipeline:
             takes_input = any(
                 operand.closes and "stash" not in operand.bank for operand in op.operands
@@ -146,9 +144,7 @@ def received_messages(trace):
                 total += np.count_nonzero((receivers >= 0) & (receivers != senders))
             elif op.is_reduction:
                 total += 2 * (len(members) - 1) + len(members - holders)
-                # A download during an overlapped all-reduce also stands for that one's result.
-                holders = members | fetched if op.name == "reduce" else members
-                fetched = set()
+                holders = members
             else:
                 total += len(members) - 1 + np.count_nonzero(trace.groups.weight[entries]) - 1
     return total

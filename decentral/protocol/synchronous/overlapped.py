@@ -24,7 +24,7 @@ from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.compute_times import StartedGradients
 from decentral.protocol.synchronous.outages import NEVER
-from decentral.trace.ops import FETCH, LOAD, REDUCE
+from decentral.trace.ops import FETCH, LOAD, REDUCE, STRAGGLER_WORK
 from decentral.trace.trace import Trace
 
 
@@ -192,11 +192,9 @@ class _OverlappedRun(SynchronousRun):
         horizon_s: float,
         events: int,
     ) -> None:
-        ops = (
-            (FETCH, LOAD, REDUCE)
-            if environment.cluster_or_default.faults.outage
-            else (LOAD, REDUCE)
-        )
+        ops = (LOAD, REDUCE)
+        if environment.cluster_or_default.faults.outage:
+            ops = (FETCH, STRAGGLER_WORK, *ops)
         super().__init__(environment, seed, horizon_s, ops, events)
         self.group = protocol.group
         self.warm_up = protocol.warm_up
@@ -224,7 +222,7 @@ class _OverlappedRun(SynchronousRun):
         self._log_load(now_ns, n_collectives)
         while True:
             yield now_ns
-            workers, clock_ns = self._ready_workers(now_ns, previous_post_ns)
+            workers, clock_ns = self._ready_workers(now_ns, previous_post_ns, collective_end_ns)
             if len(workers) == 0:
                 now_ns = self.next_change_ns(now_ns)
                 continue
@@ -267,7 +265,9 @@ class _OverlappedRun(SynchronousRun):
         """Log that the workers copy the parameters for the gradients of collective ``number``."""
         self.log.add(LOAD, time_ns, 0, 0, number)
 
-    def _ready_workers(self, now_ns: int, posted_ns: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    def _ready_workers(
+        self, now_ns: int, posted_ns: np.ndarray, reduced_ns: int
+    ) -> tuple[np.ndarray, np.ndarray]:
         """Return the workers that compute for the next collective, and when each begins."""
         # The members of the latest collective continue from their posts, and the other workers that
         # are up join now.
@@ -275,6 +275,9 @@ class _OverlappedRun(SynchronousRun):
         if self.cluster.faults.outage:
             for worker, end_ns in self.download_shared_state(now_ns).items():
                 ready_ns[worker] = end_ns
+                if now_ns < reduced_ns and not self.outdated[worker]:
+                    # The download predates the running all-reduce, whose result is sent after it.
+                    self.log.add(STRAGGLER_WORK, max(end_ns, reduced_ns), worker)
         can_join = self.outages.up & ~self.outdated
         (workers,) = (can_join | (posted_ns < NEVER)).nonzero()
         return workers, ready_ns[workers]

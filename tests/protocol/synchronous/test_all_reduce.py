@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from scipy.special import ndtri
 
 from decentral.analysis.activity import utilization
+from decentral.analysis.traffic import bytes_per_link
 from decentral.cluster import Cluster, Faults, Links, TableLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Normal, RecordedTimes
 from decentral.errors import RunFailed
@@ -130,7 +131,7 @@ def test_a_straggler_resumes_when_the_result_has_reached_it():
     compute = RecordedTimes(values=((1.0, 9.0), (9.0, 1.0)))
     trace = run(AllReduce(first=1), Cluster(compute, Links(0.5, 4000.0)), 2, 3.0)
     assert steps_of(trace).time_s.tolist() == [1.0, 2.75]
-    assert trace.messages_of_events.sum() == 2
+    assert bytes_per_link(trace, 1000).collectives["step"]["bytes"] == 2000
 
 
 @pytest.mark.parametrize(("latency_s", "nic_bytes_per_s"), [(30.0, 1e5), (0.05, 10.0)])
