@@ -135,6 +135,7 @@ class SharedContext:
         self.partitions = Partitions(self.cluster.faults, self.n_workers)
         self.places = [*range(self.n_workers), *protocol.server_places(environment)]
         self.gradients_left = environment.gradient_budget
+        self.outages_begun = 0
         self._first, self._neighbors = neighbors(environment.topology)
         # All lists of neighbors share these integers, each of which takes 32 bytes.
         self._ranks = np.arange(self.n_workers).astype(object)

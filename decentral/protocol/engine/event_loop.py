@@ -754,6 +754,7 @@ class SimulatedContext(Context):
         ``entry`` holds that time and the later outages.
         """
         self._up_ns, later_outages = entry
+        self._simulator.outages_begun += 1
         heappush(
             self._simulator.heap,
             (self._up_ns, _RECOVERY + self._rank_key, self._come_up, later_outages),

@@ -6,7 +6,7 @@ as those of one client, however many others are idle, down or discarded.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
 from functools import cached_property
 
 from decentral.protocol.base import Environment
@@ -25,15 +25,31 @@ class CountingServer(Node):
     """A server that records how many clients take part, before it applies a client's work."""
 
     _counted = 0
+    _absent: frozenset[int] = frozenset()
+    # These workers stay the absent ones until another outage begins, or until this time.
+    _outages_begun = 0
+    _next_change_ns: float = 0
 
     def active_clients(self) -> int:
         """Return the number of clients that now take part."""
-        return len(self.present(range(self.ctx.n_workers)))
+        return self.ctx.n_workers - len(self.absent())
 
-    def present(self, workers: Iterable[int]) -> list[int]:
-        """Return those of the workers that are up, and that no partition cuts off."""
-        ctx = self.ctx
-        return [one for one in workers if ctx.recovery_ns(one) <= ctx.now_ns and ctx.can_reach(one)]
+    def absent(self) -> frozenset[int]:
+        """Return the workers that are down, or that a partition cuts off."""
+        ctx, now_ns = self.ctx, self.ctx.now_ns
+        if now_ns < self._next_change_ns and ctx.shared.outages_begun == self._outages_begun:
+            return self._absent
+        up_ns = [ctx.recovery_ns(worker) for worker in range(ctx.n_workers)]
+        self._absent = frozenset(
+            worker
+            for worker, at_ns in enumerate(up_ns)
+            if at_ns > now_ns or not ctx.can_reach(worker)
+        )
+        splits_ns = [at_ns for *period, _ in ctx.shared.partitions.intervals for at_ns in period]
+        changes_ns = (at_ns for at_ns in up_ns + splits_ns if at_ns > now_ns)
+        self._next_change_ns = min(changes_ns, default=math.inf)
+        self._outages_begun = ctx.shared.outages_begun
+        return self._absent
 
     @cached_property
     def _counts(self) -> bool:

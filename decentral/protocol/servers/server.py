@@ -133,8 +133,9 @@ class ParameterServer(CountingServer):
         if max_delay == 1:  # Each update then builds on the previous one, as with a batch of one.
             return 1
         # After max_delay updates, it is too late for the workers that have not yet contributed.
-        may_be_late = max_delay is not None and self.version >= max_delay
-        return len(self.present(self._accepted if may_be_late else range(self.ctx.n_workers)))
+        if max_delay is not None and self.version >= max_delay:
+            return len(self._accepted) - len(self._accepted & self.absent())
+        return super().active_clients()
 
     def request_parameters(self, worker: int) -> None:
         """Send the parameters once all gradients that arrive at this instant are applied."""
