@@ -182,3 +182,64 @@ def test_statistics_advance_like_those_of_one_client(algorithm, protocol, cluste
     # A stale client cannot move the statistics beyond its own, which slows a sample a little.
     fewest_passes = 80 if getattr(protocol, "concurrency", None) else 95
     assert fewest_passes < result.model_state()["passes"] < 101
+
+
+def counts_at(trace, times_s):
+    """Return the number of clients that the server counts at each of the times."""
+    names = np.array([op.name for op in trace.ops])[trace.op]
+    changes = (names == "enroll").astype(int) - (names == "withdraw")
+    return [changes[trace.time_s <= time_s].sum() for time_s in times_s]
+
+
+@pytest.mark.parametrize("method", [(FEDBUFF, None), (dc.SGD(0.01), dc.Server())])
+def test_the_count_follows_each_outage_and_partition(method):
+    faults = {"down": [(1, 5.5, 25.5), (2, 10.5, 15.5)], "partitions": [(30.5, 35.5, 4)]}
+    trace, _, _ = events_of(clients(), "complete", *method, cluster={"faults": faults}, stop=40.0)
+    assert counts_at(trace, range(4, 40, 5)) == [N, N - 1, N - 2, N - 1, N - 1, N, 4, N]
+
+
+def test_a_worker_is_no_longer_counted_once_its_gradients_are_too_stale():
+    """The slow workers are in time only while the fast one is down."""
+    cluster = {"speeds": (1.0, *[0.05] * (N - 1)), "faults": {"down": [(0, 0.5, 30.0)]}}
+    method = dc.SGD(0.01), dc.Server(max_delay=N)
+    trace, _, _ = events_of(clients(), "complete", *method, cluster=cluster, stop=70.0)
+    assert counts_at(trace, [25.0, 70.0]) == [N - 1, 1]
+
+
+def test_the_draws_do_not_depend_on_the_speeds():
+    arguments = clients(), "complete", dc.FedAvg(0.05, local_steps=3, clients=4), None
+    traces = [
+        events_of(*arguments, cluster=cluster, stop=dc.StopAtRounds(10))[0]
+        for cluster in (None, UNEVEN)
+    ]
+    np.testing.assert_array_equal(*(np.sort(rounds_of(trace)) for trace in traces))
+
+
+def test_fedavg_returns_the_evaluation_parameters_of_its_outer_optimizer():
+    problem = dc.problem.quadratic(n=4, d=2)
+    outer = optax.contrib.schedule_free_sgd(1.0)
+    ours, expected = (
+        dc.simulate(problem, "complete", algorithm, stop=dc.StopAtRounds(5), record=ONCE).model()
+        for algorithm in (
+            dc.FedAvg(0.05, local_steps=3, outer_optimizer=outer),
+            dc.DiLoCo(0.05, local_steps=3, outer_optimizer=outer),
+        )
+    )
+    np.testing.assert_allclose(ours, expected, 1e-6)
+
+
+def test_a_server_that_steps_after_each_upload_of_a_sample_gets_scaled_gradients():
+    settings = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "local_steps": 2}
+    method = dc.MomentumLookAhead(0.05, **settings), dc.Federated(concurrency=4, quorum=4)
+    result = dc.simulate(clients(), "complete", *method, stop=dc.StopAtRounds(1), record=ONCE)
+    (drawn,) = rounds_of(result.trace)
+    rates = 0.05 * (CURVATURES * SIZES / SIZES.mean())[drawn]
+    np.testing.assert_allclose(result.model(), np.sum(drawn * (1 - (1 - rates) ** 2)))
+
+
+def test_the_statistics_of_a_region_are_not_weighted_a_second_time():
+    """Weighting each region by the worker at its server would give a mean of over 9."""
+    method = dc.HALoS(0.01, local_steps=1), dc.Federated(regions=3, region_steps=2)
+    result = dc.simulate(clients(), "complete", *method, stop=300.0, record=ONCE)
+    expected = np.average(np.arange(N), weights=SIZES)
+    assert result.model_state()["mean"] == pytest.approx(expected, rel=0.02)
