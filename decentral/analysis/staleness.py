@@ -23,7 +23,7 @@ from decentral.analysis.events import (
     where,
 )
 from decentral.analysis.pipeline import delays
-from decentral.trace.ops import DOWNLOAD, SYNC
+from decentral.trace.ops import DEPOSIT, DOWNLOAD, SYNC
 from decentral.trace.trace import Trace
 
 __all__ = ["Staleness", "staleness"]
@@ -179,6 +179,8 @@ def _changes_of_workers(trace: Trace) -> np.ndarray:
 def _server_steps(trace: Trace) -> np.ndarray:
     """Count, for each message to a server, the other messages since its sender got the model."""
     syncs = np.flatnonzero(where(trace, lambda op: op.pattern == SYNC.pattern))
+    if trace.counts.get(DEPOSIT.name):  # The model does not change during a round.
+        return np.zeros(len(syncs), np.int64)
     # A worker gets the model in the reply to its message, or by a download after
     # sampling or an outage.
     events = np.union1d(syncs, events_of(trace, DOWNLOAD))

@@ -6,6 +6,7 @@ import optax
 import pytest
 
 import decentral as dc
+from decentral.analysis.staleness import staleness
 from tests.helpers.errors import raises_invalid
 from tests.helpers.laws import events_of
 
@@ -120,6 +121,15 @@ def test_a_setting_that_could_not_take_effect_is_rejected(settings, protocol, na
 
 
 @dc.pytree
+class OwnStep(dc.FedBuff):
+    """A server whose parent only counts the uploads."""
+
+    def collect(self, server, message, key):
+        server = super().collect(server, message._replace(value=0 * message.value), key)
+        return server._replace(x=server.x - message.value / N)
+
+
+@dc.pytree
 class OwnCollect(dc.FedBuff):
     """A server that ignores the weights, although the whole message passes through a jit."""
 
@@ -131,6 +141,7 @@ class OwnCollect(dc.FedBuff):
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
+        (OwnStep(0.02, local_steps=1, buffer=N), dc.Federated(quorum=N)),
         (OwnCollect(0.02, local_steps=1, buffer=N), dc.Federated(quorum=N)),
         (dc.FedBuff(0.02 / N, local_steps=1, buffer=1, discount=0.0), dc.Federated(quorum=N)),
     ],
@@ -147,6 +158,15 @@ def test_a_saved_trace_replays_with_the_same_weights(tmp_path):
     result.trace.save(tmp_path / "trace.npz")
     replayed = dc.replay(dc.Trace.load(tmp_path / "trace.npz"), clients(), fedavg, record=ONCE)
     np.testing.assert_allclose(replayed.model(), result.model(), 1e-12)
+    assert staleness(result.trace).server_steps.tolist() == [0] * 12
+
+
+def test_the_price_of_a_sample_has_the_batch_of_the_sample():
+    cluster = {"file": "a40_25gbe", "model": "125m", "workers": 8, "global_batch": 64}
+    everyone, sample = (
+        dc.cost.price({"kind": "fedavg", "clients": clients}, cluster) for clients in (8, 2)
+    )
+    assert [everyone.update_batch, sample.update_batch] == pytest.approx([64, 16])
 
 
 @pytest.mark.parametrize(
