@@ -181,13 +181,14 @@ def test_demo_steps_along_signs_of_the_largest_cosines():
 
 @pytest.mark.slow
 def test_compressed_changes_go_from_everyone_to_everyone():
-    """A value with its index has 8 bytes and takes 1 s to send, so a round of 6 workers takes 5
+    """A value with its index has 8 bytes and takes 1 s to send, so a ring of 6 workers takes 5
     s plus 1 s of computation.
     """
     algorithm = DiLoCo(sgd(), local_steps=1, compressor={"kind": "top_k", "fraction": 0.25})
     cluster = Cluster(links=Links(bandwidth_bytes_per_s=8.0))
+    ring = Rounds(collective="ring")
     result = simulate(
-        quadratic(6, d=4)[0], named("ring", n=6), algorithm, Rounds(), cluster=cluster, stop=60.5
+        quadratic(6, d=4)[0], named("ring", n=6), algorithm, ring, cluster=cluster, stop=60.5
     )
     assert result.metrics["bytes"][0, -1] == 10 * 6 * 5 * 8
 

@@ -157,9 +157,11 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
     trace = protocol.timeline(environment, StopAtTime(stop_s), 0)
     sources, targets, traffic = traffic_routes(trace, protocol, environment)
     if has_collectives(trace.ops):
-        traffic = (
-            traffic / traffic.sum() * bytes_of_events(trace, protocol, environment).sum() / stop_s
-        )
+        sent_bytes = bytes_of_events(trace, protocol, environment)
+        # The bytes of a delayed average are counted before they have crossed the lines.
+        requirements = environment.requirements
+        in_flight = requirements.delay_steps // requirements.local_steps
+        traffic = traffic / traffic.sum() * sent_bytes[sent_bytes > 0][in_flight:].sum() / stop_s
     places = [*sites, cluster.links.sites[environment.server_site]]
     bytes_per_s = Counter()
     for source, target, rate in zip(sources, targets, traffic, strict=True):

@@ -119,7 +119,7 @@ def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     )
     found = price(kind, cluster)
     problem = decentral.problem.quadratic(found.workers, d=4, dtype="float32")
-    steps = 20_000 if kind == "a2cid2" else 2000  # Its exchanges are random and ten steps apart.
+    steps = 20_000  # Random downloads take a third of the time, and exchanges are ten steps apart.
     algorithm, stop_s = (
         {"kind": kind, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}},
         steps * found.step_s,

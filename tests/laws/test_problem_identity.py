@@ -554,7 +554,12 @@ ALGORITHM_SETTINGS = {"needs", *(field.name for field in dataclasses.fields(dece
 )
 def test_another_member_of_an_algorithm_changes_the_identity_or_not_the_result(name, monkeypatch):
     assert name in ALGORITHM_MEMBERS, f"Add {name}."
-    method = decentral.pytree(type("Edited", (Averaging,), {name: ALGORITHM_MEMBERS[name]}))
+    members = {name: ALGORITHM_MEMBERS[name]}
+    if name == "reduce":  # A class is rejected unless one of its patterns calls this method.
+        members["requirements"] = lambda *_: decentral.protocol.Requirements(
+            patterns=("exchange", "batches")
+        )
+    method = decentral.pytree(type("Edited", (Averaging,), members))
     arguments = problem.quadratic(n=3, d=2, heterogeneity=1.0), "complete", [method(0.01)]
     faults = {"down": [(0, 1.5, 2.5)], "on_return": "copy"}
     options = {

@@ -103,8 +103,8 @@ def _search(
         return total_ns.max() + _MEAN_SHARE * (total_ns - latency_ns).mean()
 
     listed = _shortlist(links, hosts[first], clients, sum(sizes_bytes))
-    if region:  # Of equally fast sites, the one with the most clients comes first.
-        listed = listed[np.argsort(-sizes[listed], kind="stable")]
+    if region:  # A tie goes to the site with the most clients, and then to that of the first one.
+        listed = listed[np.lexsort((first[listed], -sizes[listed]))]
     return ties.smallest(sites[listed].tolist(), key=cost_ns)
 
 
