@@ -109,8 +109,8 @@ def test_one_client_per_round_moves_two_models():
     ("settings", "protocol", "name"),
     [
         ({"clients": 5}, None, "algorithm.clients"),
-        ({"clients": 2}, dc.Federated(), "algorithm.clients"),
-        ({"clients": 2}, dc.Federated(concurrency=3, quorum=3), "algorithm.clients"),
+        ({}, dc.Federated(), "protocol"),
+        ({"clients": 2}, dc.Federated(concurrency=3, quorum=3), "protocol"),
         ({"outer_momentum": 0.9, "outer_optimizer": 0.1}, None, "algorithm.outer_momentum"),
     ],
 )

@@ -225,7 +225,7 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     "rennala, batch of all": (Run("sgd", {}, Server(batch=N), PLAIN), DESCENT),
     "backup workers, none": (Run("sgd", {}, AllReduce(first=N), PLAIN), DESCENT),
     "fedavg, all clients": (
-        Run("fedavg", {"local_steps": H, "accumulators": "local"}),
+        Run("fedavg", {"local_steps": H, "accumulators": "local"}, None),
         LOCAL_SGD,
     ),
     # No momentum, one local step, or a complete graph

@@ -81,7 +81,7 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
     if kind == "relay_sgd":
         topology = decentral.topology.named("path", n=N)
     local_steps = algorithm.requirements(decentral.Environment(topology)).local_steps
-    steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp") else 1)
+    steps = max(1500, 60 * local_steps) * (3 if kind in ("dpsgd", "sgp", "demo") else 1)
     clusters = list(CLUSTERS.values())
     if isinstance(algorithm.default_protocol(N), decentral.Mailbox):
         # Senders never wait, so on the other clusters their queues would grow without bound.

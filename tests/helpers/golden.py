@@ -661,6 +661,7 @@ WAYS: dict[str, tuple[Any, Any]] = {
     "federated": (Federated(overlap=True), failing()),
     "regions": (Federated(regions=2, region_steps=2), failing(on_return="reset")),
     "quorum": (Federated(quorum=3, grace_s=0.4), failing()),
+    "sampled": (Federated(concurrency=3, quorum=3), failing()),
     "spanning tree": (SpanningTree(everyone=True), UNEQUAL),
     "overlapped": (Overlapped(), UNEQUAL),
     "pipeline": (Pipeline(forward=1.0, gossip_every=3), Cluster(speeds=(3.0, 2.0))),

@@ -96,6 +96,8 @@ def other_protocol(protocol: decentral.Protocol) -> decentral.Protocol:
         decentral.Federated: {"overlap": True},
         decentral.Mailbox: {"messages_per_gradient": 0.5},
     }
+    if getattr(protocol, "concurrency", None):
+        return replace(protocol, concurrency=2, quorum=2)
     return replace(protocol, **changes[type(protocol)])
 
 

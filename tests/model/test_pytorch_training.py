@@ -153,6 +153,7 @@ PROTOCOLS = {
         "async_local_sgd momentum_look_ahead fedbuff ringleader decoupled_diloco"
     ),
     decentral.Federated(regions=2): "halos",
+    decentral.Federated(concurrency=2, quorum=2): "fedavg",
     decentral.Server(): "sgd",
     decentral.Overlapped(): "acco dpu wp",
 }

@@ -335,7 +335,7 @@ WITH_RESCALE = {
 }
 REJECTS_RESCALE = (
     *("fedbuff", "discounted", "decoupled_diloco", "gradient_tracking", "ringleader"),
-    *("dgd", "rfast", "gpipe", "1f1b", "petra", "pipedream", "dfa"),
+    *("dgd", "rfast", "gpipe", "1f1b", "petra", "pipedream", "dfa", "fedavg"),
 )
 
 
