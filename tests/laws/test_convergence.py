@@ -108,9 +108,12 @@ def draw_long_run(draw: Draw) -> Run:
     settings |= {"optimizer": learning_rate, "learning_rate": learning_rate, "outer_momentum": 0.3}
     settings = {name: value for name, value in settings.items() if method in having(name)}
     family = draw.choice("graph", ["ring", "ring", "path", "star", "complete", "grid", "barbell"])
+    protocol = {"kind": kind} | draw.some(0.25, **SETTINGS[kind])
+    if method == "fedavg":  # The server must wait for all the clients that it draws.
+        protocol["quorum"] = protocol.get("concurrency", n)
     return Run(
         draw_algorithm(draw) | settings,
-        {"kind": kind} | draw.some(0.25, **SETTINGS[kind]),
+        protocol,
         draw_harsh_cluster(draw, n),
         decentral.topology.named(family, n=n).edges.tolist(),
         stop=draw.choice("stop", [240.37] * 4 + [decentral.StopAtGradients(180 * n)]),
