@@ -11,10 +11,10 @@ import jax
 import jax.numpy as jnp
 
 from decentral._internal.arrays import share_of
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, is_per_worker
 from decentral.algorithm.base import Local, WithOptimizer, choose, pytree, static
 from decentral.algorithm.search_space import Choices, SearchSpace
-from decentral.errors import check_integer, warn
+from decentral.errors import Conflict, check_integer, warn
 from decentral.optimizer.base import as_optimizer
 from decentral.problem.base import Problem
 from decentral.problem.stage_pass import StagePass, add_weighted
@@ -62,7 +62,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
     A subclass defines how the gradients are computed. Its methods receive ``stage``, a
     :class:`StagePass` that runs the stage's part of the model on the current batch, and ``state``,
     the stage's :class:`StageState`. The simulator spreads the model over the workers
-    with :func:`~decentral.problem.pipelined`.
+    with :func:`~decentral.problem.pipelined`. A setting that differs between the stages is an array
+    that these methods index with ``stage.index``.
 
     Args:
         optimizer: The optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an
@@ -141,8 +142,14 @@ class StageAlgorithm(WithOptimizer[StageState]):
         Args:
             stage: The stage's part of the model.
             state: The stage's state.
-            activation_gradient: The message from the next stage's backward pass.
-            stash: The values that :meth:`forward` kept for this batch.
+            activation_gradient: The second result of the next stage's :meth:`backward` or
+                :meth:`forward_backward`. In GPipe, PipeDream and PETRA, it is a named tuple. Its
+                field ``gradient`` is the gradient of the loss with respect to this stage's outputs.
+                Its field ``inputs`` holds those outputs if reversible stages need them, and is
+                None otherwise.
+            stash: The second result of :meth:`forward` for this batch. In those methods, it is a
+                named tuple of the stage's ``inputs`` and ``weights`` in the forward pass. A field
+                that the method does not keep is None.
 
         Returns:
             A pair ``(state, activation_gradient)`` of the new state and the message for the
@@ -250,6 +257,12 @@ class StageAlgorithm(WithOptimizer[StageState]):
         return super().search_space(gradients) | {"accumulate": counts}
 
     def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
+        if any(map(is_per_worker, jax.tree.leaves(self, is_leaf=is_per_worker))):
+            raise Conflict(
+                "algorithm",
+                f"{type(self).__name__} trains the stages of a pipeline, so it cannot have values "
+                "per worker. For one value per stage, index an array with stage.index.",
+            )
         resolved = super().resolve(problem, environment)
         if problem is None or problem.workers_per_model == 1:
             return resolved
@@ -267,8 +280,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
         # Several pipelines average their stages.
         return problem.n_workers > problem.workers_per_model
 
-    def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
-        """Return the algorithm of the stage whose tensors ``select`` extracts."""
+    def _for_kind(self: Own, select: Callable[[Any], Any]) -> Own:
+        """Return the algorithm of all equal stages. ``select`` extracts the first one's tensors."""
         algorithm = copy.copy(self)
         object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
         return algorithm

@@ -38,13 +38,6 @@ def broadcasts_errors(trace: Trace) -> bool:
     return any(operand.bank == "error" for op in trace.ops for operand in op.operands)
 
 
-def changes_of(trace: Trace) -> str:
-    """Return the name of the unit in which a trace's staleness is counted."""
-    if broadcasts_errors(trace):
-        return "update passes"
-    return "backward passes" if trace.has_stages else "updates"
-
-
 def passes(trace: Trace) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the worker, forward event and backward event of each batch and stage, in sorted order.
 
@@ -97,7 +90,7 @@ class Delays:
         return (sums / (count - count // 2)).reshape(self.shape)
 
 
-def delays(trace: Trace, k: int = 1) -> Delays:
+def delays(trace: Trace, k: int | None = None) -> Delays:
     """Return the delay between the forward and the backward pass of each batch and stage.
 
     The delay is measured both in seconds and as the number of parameter updates that the stage
@@ -114,7 +107,8 @@ def delays(trace: Trace, k: int = 1) -> Delays:
 
     Args:
         trace: A pipeline-parallel trace with one seed.
-        k: The number of backward passes that are accumulated into one update.
+        k: The number of backward passes that are accumulated into one update. The default is that
+            of the run. With 1, the delays count backward passes.
 
     Returns:
         A :class:`Delays` with one entry per completed backward pass of a batch at a stage.
@@ -123,6 +117,8 @@ def delays(trace: Trace, k: int = 1) -> Delays:
         InvalidInput: The trace is not pipeline-parallel or has several seeds, or ``k`` is not a
             positive integer.
     """
+    if k is None:
+        k = trace.seed_runs[0].batches_per_update or 1
     check_integer("k", k, 1)
     shape = shape_of(trace)
     # There is one entry per batch and stage. The backward event is -1 if the run ended before it.

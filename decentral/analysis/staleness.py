@@ -42,7 +42,7 @@ class Staleness(NamedTuple):
             - At a worker, each of its other gradients, exchanges, received messages and
               gossip rounds counts.
             - At a server, the gradients and steps of other workers count.
-            - At a pipeline stage, each backward pass or update by direct feedback alignment counts.
+            - At a pipeline stage, each step of its optimizer counts.
         delay_s: The seconds between reading the parameters (or starting to compute) and applying
             each gradient, float64 of shape ``(gradients,)``.
         message_age_s: The seconds between creating and applying each delayed message, float64 of

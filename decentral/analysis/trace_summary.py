@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from decentral.analysis.activity import Outcome, activity, utilization
-from decentral.analysis.pipeline import changes_of, delays, in_flight
+from decentral.analysis.pipeline import delays, in_flight, shape_of
 from decentral.analysis.staleness import staleness
 from decentral.analysis.tables import Row, comparison_table, format_interval
 from decentral.trace.trace import Trace
@@ -119,12 +119,16 @@ def _event_rows(name: str, trace: Trace) -> dict[str, Row]:
 
 
 def _spread_rows(name: str, trace: Trace, quantities: Mapping[str, np.ndarray]) -> dict[str, Row]:
+    gradients = trace.gradients_of_workers
+    if trace.has_stages:  # The trace counts a gradient only at the last stage.
+        _, stages = shape_of(trace.of_seed(0))
+        gradients = gradients.reshape(-1, stages).sum(axis=1)
     values_by_title = {
-        "gradients per worker": trace.gradients_of_workers,
+        f"gradients per {'pipeline' if trace.has_stages else 'worker'}": gradients,
         "computing (fraction of time)": quantities["utilization"],
         "communicating (fraction of time)": quantities["communication"],
         "idle (fraction of time)": quantities["idle"],
-        f"staleness ({changes_of(trace)})": quantities["staleness"],
+        "staleness (updates)": quantities["staleness"],
         "staleness (s)": quantities["staleness_s"],
         "message age (s)": quantities["message_age_s"],
         "message age (server steps)": quantities["server_steps"],
@@ -151,7 +155,7 @@ def _stage_table(trace: Trace) -> str:
     for stage, steady_delay in enumerate(delayed.steady().mean(0)):
         seconds = delayed.seconds[stage_of_pass == stage]
         rows[str(stage + 1)] = {
-            f"delay ({changes_of(trace)})": None if np.isnan(steady_delay) else float(steady_delay),
+            "delay (updates)": None if np.isnan(steady_delay) else float(steady_delay),
             "delay (s)": float(seconds.mean()) if seconds.size else None,
             "peak batches in flight": int(peak_batches[stage]),
             "time computing": f"{100 * busy_share[stage]:.1f} %",

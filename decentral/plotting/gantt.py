@@ -24,7 +24,7 @@ from decentral.analysis.activity import (
     utilization,
 )
 from decentral.analysis.events import where
-from decentral.analysis.pipeline import broadcasts_errors, changes_of
+from decentral.analysis.pipeline import broadcasts_errors
 from decentral.analysis.staleness import Staleness, staleness
 from decentral.analysis.traffic import Traffic, bytes_per_link
 from decentral.errors import InvalidInput
@@ -284,7 +284,7 @@ def gantt_figure(
         _draw_shares(
             figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers
         )
-        _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
+        _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace))
         traffic = bytes_per_link(trace, message_bytes or 1)
         _draw_links(
             figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes)
@@ -391,8 +391,8 @@ def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
     axes.grid(visible=False)
 
 
-def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
-    """Draw a histogram of the staleness. ``changes`` names its unit, such as "updates"."""
+def _draw_staleness(axes: Axes, stale: Staleness) -> None:
+    """Draw a histogram of the staleness."""
     from matplotlib.ticker import MaxNLocator
 
     if stale.server_steps.size:
@@ -403,7 +403,7 @@ def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
     else:
         staleness_values = stale.updates
         subject = "gradients"
-        label = f"other {changes} between reading and applying"
+        label = "other updates between reading and applying"
     axes.set_title(f"Staleness of {subject}")
     if not staleness_values.size:
         _show_text(axes, "no gradients")

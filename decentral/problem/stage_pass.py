@@ -99,6 +99,9 @@ class StagePass:
     the batch instead.
 
     Attributes:
+        index: The stage's position in its pipeline, counted from 0. Equal stages share their
+            compiled code, so JAX traces the index. Select a setting with
+            ``jnp.array(values)[stage.index]``, and not with an ``if`` statement.
         is_first: Whether this is the first stage.
         is_reversible: Whether :meth:`inverse` is available.
         has_reversible_stages: Whether any stage of the pipeline is reversible.
@@ -109,7 +112,7 @@ class StagePass:
         self,
         problem: Any,
         kind: str,
-        position: int | jax.Array,
+        index: int | jax.Array,
         state: TrainingState,
         read: Callable,
         worker_key: jax.Array,
@@ -121,8 +124,7 @@ class StagePass:
         Args:
             problem: The pipelined ``ModelProblem``.
             kind: The name that all stages which compute the same function share.
-            position: The stage's index in its pipeline. It is traced, since a kind is
-                compiled only once.
+            index: The stage's position in its pipeline.
             state: What the stage stores before this pass.
             read: The function ``(worker_key, count) -> stacked micro-batches``.
             worker_key: The worker's random key for all gradients of the run.
@@ -137,7 +139,7 @@ class StagePass:
         self.is_reversible = self._stage.is_reversible and not self.is_first
         self.has_reversible_stages = any(stage.is_reversible for stage in self._stages.stages[1:-1])
         self.count = count
-        self._position = position
+        self.index = index
         self._state = state
         self._read = read
         self._worker_key = worker_key
@@ -157,7 +159,7 @@ class StagePass:
             self._stages.streams[j] if other == kind else filler
             for j, other in enumerate(self._stages.kinds)
         ]
-        streams = jax.tree.map(lambda *numbers: jnp.array(numbers)[self._position], *table)
+        streams = jax.tree.map(lambda *numbers: jnp.array(numbers)[self.index], *table)
         batch_key = model_key(self._worker_key, self.count)
 
         def keys_of(index):
@@ -210,7 +212,7 @@ class StagePass:
 
         def project(error, index):
             signal = feedback.cotangent(
-                error, shapes, self._position, self._feedback_key, micro_batch_key(noise_key, index)
+                error, shapes, self.index, self._feedback_key, micro_batch_key(noise_key, index)
             )
             return self._stages.like_scores(signal)
 
@@ -354,7 +356,7 @@ class WholePipeline:
 
     def of_kind(self, kind: str) -> Any:
         """Return the algorithm whose optimizer trains the stages of one kind."""
-        return self.inner.for_part(partial(self.stages.params.part, self.stages.kinds.index(kind)))
+        return self.inner._for_kind(partial(self.stages.params.part, self.stages.kinds.index(kind)))
 
     def init(self, params, key):
         stages = self.stages

@@ -62,6 +62,8 @@ class SeedRun:
             does not enter the trace hash.
         round_clients: The number of clients per round of a server that waits for all the clients
             that it has drawn, or None. It does not enter the trace hash.
+        batches_per_update: The number of batches after which a pipeline's stages update, or None.
+            It does not enter the trace hash.
     """
 
     seed: int | None = None
@@ -70,6 +72,7 @@ class SeedRun:
     unit_s: float | None = None
     step_gradients: int | None = None
     round_clients: int | None = None
+    batches_per_update: int | None = None
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -365,8 +368,9 @@ class Trace:
                 check_number("unit_s", seed_run.unit_s, 0, math.inf, above=True)
             if seed_run.step_gradients is not None:
                 check_integer("step_gradients", seed_run.step_gradients, 0)
-            if seed_run.round_clients is not None:
-                check_integer("round_clients", seed_run.round_clients)
+            for name in ("round_clients", "batches_per_update"):
+                if getattr(seed_run, name) is not None:
+                    check_integer(name, getattr(seed_run, name))
         if time_s.size and self.horizon_s < time_s.max():
             raise InvalidInput(
                 "horizon_s",
@@ -823,7 +827,7 @@ def _seed_run_entry(seed_run: SeedRun) -> dict[str, object]:
 def _read_seed_run(entry: Mapping[str, Any]) -> SeedRun:
     """Read a seed from the header of a file, ignoring the further keys of older formats."""
     labels = tuple(map(str, entry.get("labels", ())))
-    optional = map(entry.get, ("unit_s", "step_gradients", "round_clients"))
+    optional = map(entry.get, ("unit_s", "step_gradients", "round_clients", "batches_per_update"))
     return SeedRun(entry["seed"], entry["horizon_s"], labels, *optional)
 
 

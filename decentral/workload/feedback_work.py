@@ -17,7 +17,7 @@ from decentral.optical.feedback import Feedback
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
 from decentral.protocol.optical_requests import OpticalTask, Service
-from decentral.workload.models import ProjectionSize, ResNet, Transformer, Workload
+from decentral.workload.models import Division, ProjectionSize, ResNet, Transformer, Workload
 
 
 class FeedbackWork(NamedTuple):
@@ -45,16 +45,16 @@ class FeedbackWork(NamedTuple):
 
 
 def feedback_work(
-    feedback: Feedback, model: Workload | None, problem: Problem, pipeline_stages: int
+    feedback: Feedback, model: Workload | None, problem: Problem, division: Division
 ) -> FeedbackWork:
     """Return the work of the cluster's ``model``, or of the problem if no model is named.
 
-    ``pipeline_stages`` is 0 outside a pipeline, where each block of a named model is a stage.
+    ``division`` is 0 outside a pipeline, where each block of a named model is a stage.
     """
     if model is None:
         work = _of_problem(feedback, problem)
     elif isinstance(model, ResNet):
-        work = _of_resnet(model, pipeline_stages)
+        work = _of_resnet(model, division)
     else:
         forward = np.array([model.forward_flops], float)
         if isinstance(model, Transformer):
@@ -62,8 +62,8 @@ def feedback_work(
             forward = np.append(forward - head, head) * model.sequence
         else:  # The layers are unknown, so the last one is taken to be negligible.
             forward = np.append(forward, 0.0)
-        if pipeline_stages:
-            shares = [stage.share for stage in model.stages(pipeline_stages)]
+        if division:
+            shares = [stage.share for stage in model.stages(division)]
             forward = forward.sum() * np.array(shares)
         backward = forward * (model.gradient_flops / forward.sum() - 1)
         work = FeedbackWork(forward, backward, backward)
@@ -104,10 +104,10 @@ def _of_problem(feedback: Feedback, problem: Problem) -> FeedbackWork:
     return FeedbackWork(*np.transpose(rows) / sample_count(stages.batch))
 
 
-def _of_resnet(model: ResNet, pipeline_stages: int) -> FeedbackWork:
+def _of_resnet(model: ResNet, division: Division) -> FeedbackWork:
     flops = np.array([product.flops for product in model.products])
-    if pipeline_stages:
-        stages = np.array_split(flops, len(model.stages(pipeline_stages)))
+    if division:
+        stages = np.array_split(flops, division)
         omitted = [stage[0] for stage in stages]
     else:
         classifier = model.forward_flops - flops.sum()

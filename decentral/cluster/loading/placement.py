@@ -226,6 +226,49 @@ def as_cluster(
     return dataclasses.replace(joined, **kept)
 
 
+def has_fixed_order(cluster: Cluster) -> bool:
+    """Return whether the user has placed the workers, or has listed values by their ranks."""
+    values = vars(cluster) | vars(cluster.links) | vars(cluster.prices)
+    origin = cluster.origin
+    if origin is not None and origin.settings is not None:
+        original = origin.cluster
+        original_values = vars(original) | vars(original.links) | vars(original.prices)
+        tables = origin.settings.tables
+        links = tables.get("links", {})
+        given = (
+            tables | tables.get("prices", {}) | (links if isinstance(links, dict) else vars(links))
+        )
+        is_part = len(cluster.hardware) < len(original.hardware)  # A plan leaves workers out.
+        # Unless the user has written these lists, they follow from the sites.
+        for name in ("speeds", "hardware", "placement", "device_hour", "traffic_gb"):
+            if is_part or values.get(name) == original_values.get(name):
+                values[name] = given.get(name)
+    lists = subtable(values, *_LISTS_BY_WORKER).values()
+    return any(isinstance(value, list | tuple) and len(set(value)) > 1 for value in lists)
+
+
+def reordered(cluster: Cluster, order: np.ndarray) -> Cluster:
+    """Return the cluster in which worker w is the present worker ``order[w]``, at its site."""
+    n = len(order)
+    rank_of = np.argsort(order).tolist()
+    units = [
+        dataclasses.replace(unit, serves=tuple(rank_of[worker] for worker in unit.serves))
+        if unit.site is not None
+        else unit
+        for unit in cluster.optical_units
+    ]
+    hardware = cluster.hardware and tuple(cluster.hardware[worker] for worker in order)
+    links = cluster.links.for_workers(n)
+    return dataclasses.replace(
+        cluster,
+        hardware=hardware,
+        speeds=tuple(np.resize(cluster.speeds, n)[order].tolist()),
+        links=links.placed(links.site_of(order).tolist()),
+        optical_units=tuple(units),
+        prices=cluster.prices.of_workers(order, [worker.devices for worker in hardware]),
+    )
+
+
 def has_reordered_nodes(topology: Topology | DirectedTopology, cluster: Cluster | None) -> bool:
     """Return whether a run's workers have another order than the user's ``list(graph)``."""
     settings = cluster and cluster.origin and cluster.origin.settings

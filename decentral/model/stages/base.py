@@ -20,6 +20,7 @@ from jax.typing import DTypeLike
 
 from decentral._internal.arrays import unwrap_keys
 from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.partition import balanced_starts
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import stage_key
 from decentral.algorithm.cuts import Cuts
@@ -529,25 +530,8 @@ class Stages:
         if count == len(self):
             return self
         # One extra FLOP per stage also spreads the stages that have no products.
-        flops_before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
-        # This dynamic program adds one group per round. best[end] is the best grouping of the
-        # stages before end, as the groups' loads (FLOPs) in descending order and
-        # their first stages.
-        best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
-        for n_groups in range(1, count + 1):
-            extended = {}
-            for end in range(n_groups, len(self) + 1):
-                candidates = []
-                for start, (loads, starts) in best.items():
-                    if start < end:
-                        load = flops_before[end] - flops_before[start]
-                        candidates.append((sorted([*loads, load], reverse=True), [*starts, start]))
-                # Lists compare in order, so this minimizes the largest load, then the
-                # next, and so on.
-                extended[end] = min(candidates)
-            best = extended
-        _, starts = best[len(self)]
-        return self.grouped(starts)
+        flops = [operations.flops + 1 for operations in self.operations]
+        return self.grouped(balanced_starts(flops, [1] * count))
 
     def with_cuts(self, cuts: Cuts) -> Stages:
         """Return the model in the balanced stages of ``cuts``, with compressors between them."""

@@ -29,10 +29,17 @@ from decentral.errors import (
     check_integer,
     check_number,
     checks_keywords,
+    collected_warnings,
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import Pieces
-from decentral.protocol.collectives import COLLECTIVES, CollectiveKind, concurrent_all_reduces
+from decentral.protocol.collectives import (
+    COLLECTIVES,
+    CollectiveKind,
+    concurrent_all_reduces,
+    simultaneous_transmissions_ns,
+    step_ns,
+)
 from decentral.protocol.engine.context import Context
 from decentral.protocol.engine.node import Node, NodeProtocol
 from decentral.protocol.optical_requests import optical_loads
@@ -44,7 +51,14 @@ from decentral.protocol.pipelines.stage import (
     Meeting,
     StagePlan,
 )
-from decentral.protocol.stop import Stop
+from decentral.protocol.pipelines.stage_links import (
+    batch_links,
+    broadcasts_errors,
+    forwarding_workers,
+    link_table,
+    order_along_network,
+)
+from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.topology import DirectedTopology, Topology
 from decentral.topology.schedules import edge_matchings
 from decentral.trace.ops import Op, feedback_ops, pipeline_ops, synchronization_ops
@@ -71,11 +85,6 @@ _NEVER = 1 << 62
 """A number of batches that no run reaches, which stands for no limit."""
 _LONG_RUN_BATCHES = 1 << 62
 """So many batches that the time to fill and drain a pipeline is negligible."""
-
-
-def _forwarding_workers(n: int, stages: int) -> np.ndarray:
-    """Return the workers that do not hold the last stage of a pipeline."""
-    return np.flatnonzero(np.arange(n) % stages < stages - 1)
 
 
 @checks_keywords
@@ -314,11 +323,18 @@ class Pipeline(NodeProtocol):
         backward = self.backward
         if backward is None:
             backward = 1.0 if self._dfa else 2.0
-        reconstruct = self.reconstruct
-        if reconstruct is None:
-            reconstruct = forward if self._petra else 0.0
         turn = forward + backward if self.turn is None else self.turn
-        return forward, backward + reconstruct, turn
+        return forward, backward + self.reconstructions * forward, turn
+
+    @property
+    def reconstructions(self) -> float:
+        """The time in which a stage restores its activations, in forward passes.
+
+        :meta private:
+        """
+        if self.reconstruct is None:
+            return float(self._petra)
+        return self.reconstruct / (self.forward or 1.0)
 
     def with_update_share(self, share: float) -> Pipeline:
         """Return a copy in which ``backward`` defaults to a share of a whole backward pass."""
@@ -345,9 +361,69 @@ class Pipeline(NodeProtocol):
     @property
     def occupancy(self) -> float:
         """The time for which a batch occupies the busiest stage, in compute times."""
-        forward, backward, turn = self.costs
-        passes = max(forward, backward) if self.has_two_streams else forward + backward
-        return passes if self._dfa else max(passes, turn)
+        return self.inner_occupancy if self._dfa else max(self.inner_occupancy, self.costs[2])
+
+    @property
+    def inner_occupancy(self) -> float:
+        """The same for a stage that runs its forward and its backward pass separately.
+
+        :meta private:
+        """
+        forward, backward, _ = self.costs
+        return max(forward, backward) if self.has_two_streams else forward + backward
+
+    def stage_times_s(self, environment: Environment) -> np.ndarray:
+        """Return the seconds for which a batch occupies the slowest replica of each stage.
+
+        :meta private:
+        """
+        costs = environment.costs
+        stages = self.completed(environment.requirements)._of_stages(costs)
+        occupancies = [stage.inner_occupancy for stage in stages]
+        if not broadcasts_errors(environment):
+            occupancies[-1] = stages[-1].costs[2]
+        cluster = environment.cluster_or_default
+        gradient_s = cluster.gradient_s(environment.topology.n, environment.seed)
+        slowest_s = gradient_s.reshape(-1, len(stages)).max(axis=0)
+        return slowest_s * occupancies * (costs.stage_scales or 1.0)
+
+    def rough_update_s(self, environment: Environment) -> tuple[float, float]:
+        """Estimate the seconds of an update if stages compute while they send, and if they wait.
+
+        :meta private:
+        """
+        stages_s = self.stage_times_s(environment)
+        table = self.links(environment, environment.seed)
+        of_batch, of_meetings = np.split(np.arange(len(table)), [len(batch_links(environment))])
+        sending_s = simultaneous_transmissions_ns(table, of_batch).max() / 1e9
+        once_s = step_ns(table, of_meetings) / 1e9
+        if self.completed(environment.requirements).has_flushes:
+            messages_ns = table.transmission_ns[of_batch] + table.latency_ns[of_batch]
+            pipelines = environment.topology.n // len(stages_s)
+            once_s += stages_s.sum() - stages_s.max() + messages_ns.sum() / 1e9 / pipelines
+        count = environment.requirements.local_steps
+        return (
+            once_s + count * max(stages_s.max(), sending_s),
+            once_s + count * (stages_s.max() + sending_s),
+        )
+
+    def simulated_update_s(self, environment: Environment) -> float:
+        """Return the seconds of an update in a short simulation.
+
+        :meta private:
+        """
+
+        def duration_s(gradients: int) -> float:
+            with collected_warnings():
+                stop = StopAtGradients(gradients)
+                return self.timeline(environment, stop, environment.seed).horizon_s
+
+        if step_gradients := self.step_gradients(environment):
+            return duration_s(step_gradients)
+        n = environment.topology.n
+        # The first batches only fill the pipeline.
+        batch_s = (duration_s(12 * n) - duration_s(4 * n)) / (8 * len(environment.costs.stages))
+        return environment.requirements.local_steps * batch_s
 
     def most_in_flight(self, stages: int) -> int:
         """Return the most batches that may be in flight in a pipeline with so many stages."""
@@ -445,7 +521,9 @@ class Pipeline(NodeProtocol):
             raise Conflict(
                 "problem", "A pipeline needs a model that is split into stages. Set its stages."
             )
-        pipeline._check_graph(topology, stages)
+        pipeline._check_graph(
+            Environment(topology, requirements=requirements, cluster=cluster, costs=costs)
+        )
         if costs.joint_bytes and not pipeline.has_flushes:
             raise Conflict(
                 "algorithm",
@@ -465,8 +543,10 @@ class Pipeline(NodeProtocol):
         rate = pipeline._batches_per_s(cluster, costs, topology.n) / stages
         return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
 
-    def _check_graph(self, topology: Topology | DirectedTopology, stages: int) -> None:
+    def _check_graph(self, environment: Environment) -> None:
         """Check that the workers form whole pipelines with all the edges that they need."""
+        topology = environment.topology
+        stages = len(environment.costs.stages)
         if not isinstance(topology, Topology):
             raise Conflict(
                 "topology",
@@ -489,14 +569,16 @@ class Pipeline(NodeProtocol):
         edges = set(map(tuple, topology.edges.tolist()))
         # Each pipeline has consecutive ranks, and all its workers but the last send
         # activations forward.
-        for worker in _forwarding_workers(n, stages).tolist():
+        for worker in forwarding_workers(n, stages).tolist():
             stage = worker % stages
             if (worker, worker + 1) not in edges:
+                advice = f"Use the topology 'pipelines' with stages = {stages}"
+                if order := order_along_network(environment):
+                    advice += f" and the network as the cluster, and set {order.setting}"
                 raise Conflict(
                     "topology",
                     f"Workers {worker} and {worker + 1} hold the consecutive stages {stage} and "
-                    f"{stage + 1}, but the graph has no edge between them. Use the topology "
-                    f"'pipelines' with stages = {stages}.",
+                    f"{stage + 1}, but the graph has no edge between them. {advice}.",
                 )
             first_worker = worker - stage
             last_worker = first_worker + stages - 1
@@ -558,7 +640,7 @@ class Pipeline(NodeProtocol):
 
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""
-        table = _link_table(environment, _batch_links(environment), environment.seed)
+        table = link_table(environment, batch_links(environment), environment.seed)
         stages = self.completed(environment.requirements)._of_stages(environment.costs)
         return (
             2 * message_s(table, environment.topology.n) / max(stage.occupancy for stage in stages)
@@ -569,7 +651,7 @@ class Pipeline(NodeProtocol):
         synchronizations = (
             len(self._instructions(environment)) / environment.requirements.local_steps
         )
-        return (2 + synchronizations) * stages + (1 if _broadcasts_errors(environment) else -1)
+        return (2 + synchronizations) * stages + (1 if broadcasts_errors(environment) else -1)
 
     def _instructions(self, environment: Environment) -> list[str]:
         """Return the names of the synchronization ops that the run needs."""
@@ -588,7 +670,7 @@ class Pipeline(NodeProtocol):
         """
         stages = environment.costs.stages
         instructions = self._instructions(environment)
-        ops = feedback_ops(stages) if _broadcasts_errors(environment) else pipeline_ops(stages)
+        ops = feedback_ops(stages) if broadcasts_errors(environment) else pipeline_ops(stages)
         ops += tuple(op for op in synchronization_ops(stages) if op.instruction in instructions)
         if len(ops) > _MOST_OPS:
             raise Conflict(
@@ -610,8 +692,8 @@ class Pipeline(NodeProtocol):
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the links of activations and gradients, followed by those of the meetings."""
         meetings = itertools.chain(*self._meetings(environment, seed))
-        links = itertools.chain(_batch_links(environment), *(meeting.links for meeting in meetings))
-        return _link_table(environment, list(links), seed)
+        links = itertools.chain(batch_links(environment), *(meeting.links for meeting in meetings))
+        return link_table(environment, list(links), seed)
 
     def _meetings(self, environment: Environment, seed: int) -> list[list[Meeting]]:
         """Return the meetings before an update, followed by each round's gossip exchanges."""
@@ -624,7 +706,7 @@ class Pipeline(NodeProtocol):
             groups = np.arange(n).reshape(-1, stages).T
             # In a flush, each stage sends its last error while its all-reduce begins.
             flushes = self.completed(environment.requirements).has_flushes
-            backward = _batch_links(environment)[n - n // stages :] if flushes else []
+            backward = batch_links(environment)[n - n // stages :] if flushes else []
             pools = concurrent_all_reduces(
                 environment, self.collective, groups, stage_bytes, backward, seed
             )
@@ -657,7 +739,7 @@ class Pipeline(NodeProtocol):
         pipeline = self.completed(environment.requirements)
         n = environment.topology.n
         before_update, *gossip = self._meetings(environment, seed)
-        row = len(_batch_links(environment))
+        row = len(batch_links(environment))
         for meeting in itertools.chain(before_update, *gossip):
             meeting.first_row = row
             row += len(meeting.links)
@@ -686,10 +768,6 @@ class Pipeline(NodeProtocol):
         return dict.fromkeys(range(n), partial(stage_class, plan=plan))
 
 
-def _broadcasts_errors(environment: Environment) -> bool:
-    return "feedback" in environment.requirements.patterns
-
-
 def _replica_graph(topology: Topology, stages: int) -> nx.Graph:
     """Return the graph of the pipelines, which are neighbors if all their equal stages are."""
     pipelines, positions = np.divmod(topology.edges, stages)
@@ -703,32 +781,3 @@ def _replica_graph(topology: Topology, stages: int) -> nx.Graph:
 
 def _both_ways(first: int, second: int, size_bytes: float) -> list[tuple[int, int, float]]:
     return [(first, second, size_bytes), (second, first, size_bytes)]
-
-
-def _batch_links(environment: Environment) -> list[tuple[int, int, float]]:
-    """Return the source, target and bytes of a batch's messages, the forward ones first."""
-    costs = environment.costs
-    stages = len(costs.stages)
-    boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (
-        stages - 1
-    )
-    forward = []
-    backward = []
-    for worker in _forwarding_workers(environment.topology.n, stages).tolist():
-        stage = worker % stages
-        forward_bytes, backward_bytes = boundary_bytes[stage]
-        forward.append((worker, worker + 1, forward_bytes))
-        if _broadcasts_errors(environment):
-            backward.append(
-                (worker - stage + stages - 1, worker, costs.error_bytes or costs.message_bytes)
-            )
-        else:
-            backward.append((worker + 1, worker, backward_bytes))
-    return forward + backward
-
-
-def _link_table(
-    environment: Environment, links: list[tuple[int, int, float]], seed: int
-) -> LinkTable:
-    source, target, size_bytes = np.transpose(links)
-    return LinkTable.between(environment.cluster_or_default.links, source, target, size_bytes, seed)

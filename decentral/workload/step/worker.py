@@ -19,7 +19,7 @@ from decentral.cluster.job import Job
 from decentral.cluster.prices import Prices
 from decentral.errors import Conflict
 from decentral.protocol import Environment
-from decentral.workload.models import Workload
+from decentral.workload.models import StageWorkload, Workload
 from decentral.workload.step.calibration import measured_speed
 from decentral.workload.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
 from decentral.workload.step.estimate import Estimate, estimate
@@ -111,6 +111,8 @@ class WorkerStep:
         between_sites_bytes: The bytes per gradient that the devices of a worker send to each other
             across nodes, if the nodes are the cluster's sites, and otherwise 0.
         stages: The number of workers that form one pipeline, or 1.
+        stage_workloads: The part of the model that each stage of that pipeline holds.
+        total_work: The time of all these stages together, as a multiple of the estimate's time.
         uses_opus: Whether the method uses the cluster's optical processing units.
         global_batch: The sequences or samples in one update, unless slow links or faults change it.
     """
@@ -125,6 +127,8 @@ class WorkerStep:
     host_bytes: float
     between_sites_bytes: float
     stages: int = 1
+    stage_workloads: tuple[StageWorkload, ...] = ()
+    total_work: float = 1.0
     uses_opus: bool = False
     global_batch: int = 0
 
@@ -431,10 +435,11 @@ class TimeShares:
             rates = np.broadcast_to(rates.mean(axis=1, keepdims=True), rates.shape)
         gradient_s = [
             of_seed.worker_step.step_s
+            * of_seed.worker_step.total_work
             / of_seed.cluster_or_default.speed_of(rates.shape[1], of_seed.seed)
             for of_seed in environments
         ]
-        shares = (rates * gradient_s).mean(axis=0) / step.estimate.method.stage_flops_share
+        shares = (rates * gradient_s).mean(axis=0)
         # The random times of a finite run can be shorter than their mean.
         shares /= max(np.average(shares, weights=step.peak_flops), 1.0)
         return cls(step, float(rates.sum(axis=1).mean()), shares)

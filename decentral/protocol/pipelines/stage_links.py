@@ -1,0 +1,102 @@
+"""The messages between the stages of pipelines, and the order of the workers that suits them."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral._internal import ties
+from decentral.cluster.traffic.transport import LinkTable
+from decentral.protocol.base import Environment
+from decentral.protocol.collectives import simultaneous_transmissions_ns, spans_sites
+
+
+def forwarding_workers(n: int, stages: int) -> np.ndarray:
+    """Return the workers that do not hold the last stage of a pipeline."""
+    return np.flatnonzero(np.arange(n) % stages < stages - 1)
+
+
+def broadcasts_errors(environment: Environment) -> bool:
+    """Return whether the last stage sends its error to all stages, as in feedback alignment."""
+    return "feedback" in environment.requirements.patterns
+
+
+def batch_links(environment: Environment) -> list[tuple[int, int, float]]:
+    """Return the source, target and bytes of a batch's messages, the forward ones first."""
+    costs = environment.costs
+    stages = len(costs.stages)
+    boundary_bytes = costs.activation_bytes or [(costs.message_bytes, costs.message_bytes)] * (
+        stages - 1
+    )
+    forward = []
+    backward = []
+    for worker in forwarding_workers(environment.topology.n, stages).tolist():
+        stage = worker % stages
+        forward_bytes, backward_bytes = boundary_bytes[stage]
+        forward.append((worker, worker + 1, forward_bytes))
+        if broadcasts_errors(environment):
+            backward.append(
+                (worker - stage + stages - 1, worker, costs.error_bytes or costs.message_bytes)
+            )
+        else:
+            backward.append((worker + 1, worker, backward_bytes))
+    return forward + backward
+
+
+def link_table(
+    environment: Environment, links: list[tuple[int, int, float]], seed: int
+) -> LinkTable:
+    """Return the table of messages that are given by their source, target and bytes."""
+    source, target, size_bytes = np.transpose(links)
+    return LinkTable.between(environment.cluster_or_default.links, source, target, size_bytes, seed)
+
+
+class StageOrder(NamedTuple):
+    """An order of a cluster's workers in which the messages of pipelines take less time.
+
+    Attributes:
+        workers: The present indices of the workers in their new order, shape ``(workers,)``.
+        placement: The name or else the index of each one's site.
+        saving: The share by which the sum of the times of a batch's messages falls.
+    """
+
+    workers: np.ndarray
+    placement: tuple[str | int, ...]
+    saving: float
+
+    @property
+    def setting(self) -> str:
+        """The line of a spec that gives a run this order."""
+        return f"cluster.links.placement = {json.dumps(self.placement, ensure_ascii=False)}"
+
+
+def order_along_network(environment: Environment) -> StageOrder | None:
+    """Open a ring of the all-reduce into a chain, or return None if the given order is as good."""
+    links = environment.cluster_or_default.links
+    given = np.arange(environment.topology.n)
+    if not spans_sites(links, given):
+        return None
+    source, target, size_bytes = np.transpose(batch_links(environment))
+    # A named model has no sizes yet when its graph is checked.
+    size_bytes = size_bytes if size_bytes.any() else 1e6
+
+    def messages_ns(order: np.ndarray) -> float:
+        ends = order[source.astype(int)], order[target.astype(int)]
+        table = LinkTable.between(links, *ends, size_bytes, environment.seed)
+        sending_ns = simultaneous_transmissions_ns(table, np.arange(len(table)))
+        return float(sending_ns.sum(dtype=float) + table.latency_ns.sum(dtype=float))
+
+    chains = []
+    for ring in links.ring_orders(given):
+        sites = links.site_of(ring)
+        site_starts = np.flatnonzero(sites != np.roll(sites, 1))
+        chains += [np.roll(ring, -start) for start in site_starts]
+    chain = ties.smallest(chains, key=messages_ns)
+    best = ties.smallest([given, chain, chain[::-1]], key=messages_ns)
+    if best is given:
+        return None
+    names = getattr(links, "sites", ()) or range(links.n_sites)
+    placement = tuple(names[site] for site in links.site_of(best))
+    return StageOrder(best, placement, 1 - messages_ns(best) / messages_ns(given))
