@@ -420,10 +420,15 @@ class Pipeline(NodeProtocol):
 
         if step_gradients := self.step_gradients(environment):
             return duration_s(step_gradients)
-        n = environment.topology.n
-        # The first batches only fill the pipeline.
-        batch_s = (duration_s(12 * n) - duration_s(4 * n)) / (8 * len(environment.costs.stages))
-        return environment.requirements.local_steps * batch_s
+        # The first batches only fill the pipeline. Replicas wait for each other once per update, so
+        # their simulation covers whole updates.
+        stages = len(environment.costs.stages)
+        pipelines = environment.topology.n // stages
+        count = environment.requirements.local_steps
+        period = count if pipelines > 1 else 1
+        early = period * math.ceil(4 * stages / period)
+        late = period * math.ceil((early + 8 * stages) / period)
+        return count * (duration_s(pipelines * late) - duration_s(pipelines * early)) / (late - early)
 
     def most_in_flight(self, stages: int) -> int:
         """Return the most batches that may be in flight in a pipeline with so many stages."""
