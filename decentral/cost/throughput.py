@@ -40,6 +40,7 @@ from decentral.protocol import (
     Environment,
     Federated,
     NodeProtocol,
+    Pipeline,
     Protocol,
     Rounds,
     StopAtTime,
@@ -170,6 +171,8 @@ def measure(
         # This first guess ignores communication. A time unit is the mean time of
         # one gradient event.
         horizon_s = FEWEST_ROUNDS * environment.requirements.local_steps * environment.time_unit_s
+        if isinstance(protocol, Pipeline):
+            horizon_s = min(horizon_s, _longest_pipeline_s(protocol, environment, target_rounds))
     else:
         environment, horizon_s, rescaled = _with_rescaled_faults(
             protocol, environment, fault_free, target_rounds
@@ -282,6 +285,14 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
     rounds_in_flight = environment.requirements.delay_steps // environment.requirements.local_steps
     cycle = len(environment.costs.message_shares)
     return max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight, FEWEST_ROUNDS * cycle)
+
+
+def _longest_pipeline_s(protocol: Pipeline, environment: Environment, rounds: float) -> float:
+    """Return the horizon that gives a pipeline ``MOST_EVENTS``, but at least half its rounds."""
+    events_per_round = environment.topology.n * protocol.events_per_gradient(environment)
+    updates_per_round = len(environment.costs.stages) / environment.requirements.local_steps
+    round_s = updates_per_round * max(protocol.rough_update_s(environment))
+    return max(MOST_EVENTS / events_per_round, rounds / 2) * round_s
 
 
 def _with_rescaled_faults(

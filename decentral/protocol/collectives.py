@@ -42,6 +42,8 @@ _TIMED_RELIABLE_TREES = 4
 """The number of trees without lossy lines that are timed exactly, which every crash repeats."""
 _CACHED_RANKS = 2**18
 """The size limit of the cache of all-reduce durations, in entries times workers."""
+_KEPT_SCHEDULES = 128
+"""The number of schedules that one call remembers. Each stage of a pipeline has its own."""
 JITTER_NEEDS: Needs = dict.fromkeys(
     ("cluster.links.jitter", "cluster.links.line_jitter_sigma"),
     (
@@ -195,7 +197,7 @@ def fastest_schedule(
     """
     # The layout, the events and the notes of one estimate all ask for the same schedule. A link
     # model of the user's need not be hashable.
-    search = cached_per_call(_search) if type(links) in LINKS.values() else _search
+    search = cached_per_call(_search, _KEPT_SCHEDULES) if type(links) in LINKS.values() else _search
     return search(links, tuple(members.tolist()), message_bytes, seed, kind, general_loss, gathers)
 
 

@@ -46,8 +46,8 @@ def _unshared(patch: Callable) -> Callable:
     return unshared
 
 
-def _cached_between_calls(function: Callable) -> Callable:
-    per_call = _cached_per_call(function)
+def _cached_between_calls(function: Callable, *size: int) -> Callable:
+    per_call = _cached_per_call(function, *size)
     # It keeps JAX from reusing its own traces within the user's code.
     is_trace_token = function is object
     if not (is_trace_token or function.__module__.startswith(SHARED_MODULES)):

@@ -38,7 +38,6 @@ from decentral.protocol.collectives import (
     CollectiveKind,
     concurrent_all_reduces,
     simultaneous_transmissions_ns,
-    step_ns,
 )
 from decentral.protocol.engine.context import Context
 from decentral.protocol.engine.node import Node, NodeProtocol
@@ -57,11 +56,13 @@ from decentral.protocol.pipelines.stage_links import (
     forwarding_workers,
     link_table,
     order_along_network,
+    rough_average_s,
 )
 from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.topology import DirectedTopology, Topology
 from decentral.topology.schedules import edge_matchings
 from decentral.trace.ops import Op, feedback_ops, pipeline_ops, synchronization_ops
+from decentral.trace.trace import Trace
 
 PipelineSchedule = Literal["petra", "pipedream", "gpipe", "1f1b", "backprop", "dfa"]
 SCHEDULES = get_args(PipelineSchedule)
@@ -392,43 +393,60 @@ class Pipeline(NodeProtocol):
 
         :meta private:
         """
-        stages_s = self.stage_times_s(environment)
-        table = self.links(environment, environment.seed)
-        of_batch, of_meetings = np.split(np.arange(len(table)), [len(batch_links(environment))])
-        sending_s = simultaneous_transmissions_ns(table, of_batch).max() / 1e9
-        once_s = step_ns(table, of_meetings) / 1e9
-        if self.completed(environment.requirements).has_flushes:
-            messages_ns = table.transmission_ns[of_batch] + table.latency_ns[of_batch]
-            pipelines = environment.topology.n // len(stages_s)
-            once_s += stages_s.sum() - stages_s.max() + messages_ns.sum() / 1e9 / pipelines
+        pipeline = self.completed(environment.requirements)
         count = environment.requirements.local_steps
-        return (
-            once_s + count * max(stages_s.max(), sending_s),
-            once_s + count * (stages_s.max() + sending_s),
-        )
+        stages_s = self.stage_times_s(environment)
+        table = link_table(environment, batch_links(environment), environment.seed)
+        sending_s = simultaneous_transmissions_ns(table, np.arange(len(table))).max() / 1e9
+        messages_s = (table.transmission_ns + table.latency_ns).sum(dtype=float) / 1e9
+        round_trip_s = stages_s.sum() + messages_s * len(stages_s) / environment.topology.n
+        # A batch must return before the first stage may exceed its limit of batches in flight.
+        waiting_s = round_trip_s / pipeline.most_in_flight(len(stages_s))
+        periods_s = np.array([max(stages_s.max(), sending_s), stages_s.max() + sending_s])
+        updates_s = count * np.maximum(periods_s, waiting_s)
+        if pipeline.has_flushes:
+            updates_s = np.maximum(updates_s, round_trip_s + (count - 1) * periods_s)
+        averages = min(count / (self.gossip_every or 1), 1)
+        hidden_s, exposed_s = updates_s + averages * rough_average_s(environment)
+        return hidden_s, exposed_s
 
     def simulated_update_s(self, environment: Environment) -> float:
         """Return the seconds of an update in a short simulation.
 
         :meta private:
         """
+        count = environment.requirements.local_steps
+        short = 2 * len(environment.costs.stages)
+        if count <= 3 * short:
+            return self._update_s(environment, count)
+        # In a full pipeline, each further batch adds the same time.
+        short_s, double_s = (self._update_s(environment, each) for each in (short, 2 * short))
+        return short_s + (double_s - short_s) * (count - short) / short
 
-        def duration_s(gradients: int) -> float:
-            with collected_warnings():
-                stop = StopAtGradients(gradients)
-                return self.timeline(environment, stop, environment.seed).horizon_s
-
-        if step_gradients := self.step_gradients(environment):
-            return duration_s(step_gradients)
-        # The first batches only fill the pipeline. Replicas wait for each other once per update, so
-        # their simulation covers whole updates.
+    def _update_s(self, environment: Environment, count: int) -> float:
+        """Simulate the seconds of an update that has ``count`` batches."""
+        requirements = dataclasses.replace(environment.requirements, local_steps=count)
+        environment = dataclasses.replace(environment, requirements=requirements)
+        pipeline = dataclasses.replace(self, micro_batches=self.micro_batches and count)
+        pipeline = pipeline.completed(requirements)
         stages = len(environment.costs.stages)
         pipelines = environment.topology.n // stages
-        count = environment.requirements.local_steps
+
+        def timeline(batches: int) -> Trace:
+            stop = StopAtGradients(pipelines * batches)
+            with collected_warnings():
+                return pipeline.timeline(environment, stop, environment.seed)
+
+        if pipeline.has_flushes:
+            return timeline(count).horizon_s
+        # The first batches only fill the pipeline. Replicas wait for each other once per update, so
+        # their simulation covers whole updates.
+        window = pipeline.most_in_flight(stages)
         period = count if pipelines > 1 else 1
-        early = period * math.ceil(4 * stages / period)
-        late = period * math.ceil((early + 8 * stages) / period)
-        return count * (duration_s(pipelines * late) - duration_s(pipelines * early)) / (late - early)
+        early, measured = (period * math.ceil(each / period) for each in (window + 1, 2 * window))
+        trace = timeline(early + measured)
+        ends_s = trace.time_s[trace.gradients_of_events > 0]
+        return count * float(ends_s[-1] - ends_s[pipelines * early - 1]) / measured
 
     def most_in_flight(self, stages: int) -> int:
         """Return the most batches that may be in flight in a pipeline with so many stages."""

@@ -10,7 +10,7 @@ import numpy as np
 from decentral._internal import ties
 from decentral.cluster.traffic.transport import LinkTable
 from decentral.protocol.base import Environment
-from decentral.protocol.collectives import simultaneous_transmissions_ns, spans_sites
+from decentral.protocol.collectives import simultaneous_transmissions_ns, spans_sites, step_ns
 
 
 def forwarding_workers(n: int, stages: int) -> np.ndarray:
@@ -51,6 +51,17 @@ def link_table(
     """Return the table of messages that are given by their source, target and bytes."""
     source, target, size_bytes = np.transpose(links)
     return LinkTable.between(environment.cluster_or_default.links, source, target, size_bytes, seed)
+
+
+def rough_average_s(environment: Environment) -> float:
+    """Estimate the seconds in which the replicas of all stages average along rings."""
+    costs = environment.costs
+    n, stages = environment.topology.n, len(costs.stages)
+    if n == stages:
+        return 0.0
+    sizes_bytes = np.resize(costs.stage_bytes or costs.message_bytes, n) * 2 * (1 - stages / n)
+    rings = [(worker, (worker + stages) % n, sizes_bytes[worker]) for worker in range(n)]
+    return step_ns(link_table(environment, rings, environment.seed), np.arange(n)) / 1e9
 
 
 class StageOrder(NamedTuple):
