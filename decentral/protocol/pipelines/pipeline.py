@@ -20,7 +20,7 @@ import numpy as np
 from decentral.cluster import Cluster
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.limits import to_ns
-from decentral.cluster.traffic.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -37,7 +37,6 @@ from decentral.protocol.collectives import (
     COLLECTIVES,
     CollectiveKind,
     concurrent_all_reduces,
-    simultaneous_transmissions_ns,
 )
 from decentral.protocol.engine.context import Context
 from decentral.protocol.engine.node import Node, NodeProtocol
@@ -397,15 +396,18 @@ class Pipeline(NodeProtocol):
         count = environment.requirements.local_steps
         stages_s = self.stage_times_s(environment)
         table = link_table(environment, batch_links(environment), environment.seed)
-        sending_s = simultaneous_transmissions_ns(table, np.arange(len(table))).max() / 1e9
-        messages_s = (table.transmission_ns + table.latency_ns).sum(dtype=float) / 1e9
-        round_trip_s = stages_s.sum() + messages_s * len(stages_s) / environment.topology.n
+        sending_s = finish_times_ns(table, np.arange(len(table))).max() / 1e9
+        messages_s = (table.transmission_ns + table.latency_ns) / 1e9
+        boundaries_s = messages_s.reshape(2, -1, len(stages_s) - 1).sum(axis=0).max(axis=0)
+        # The time that a batch spends before each stage, on its way there and back.
+        before_s = np.cumsum([0, *(stages_s[:-1] + boundaries_s)])
         # A batch must return before the first stage may exceed its limit of batches in flight.
-        waiting_s = round_trip_s / pipeline.most_in_flight(len(stages_s))
-        periods_s = np.array([max(stages_s.max(), sending_s), stages_s.max() + sending_s])
-        updates_s = count * np.maximum(periods_s, waiting_s)
+        shortest_s = count * (before_s[-1] + stages_s[-1]) / pipeline.most_in_flight(len(stages_s))
+        periods_s = np.array([np.maximum(stages_s, sending_s), stages_s + sending_s])
+        busy_s = count * periods_s
         if pipeline.has_flushes:
-            updates_s = np.maximum(updates_s, round_trip_s + (count - 1) * periods_s)
+            busy_s = before_s + stages_s + (count - 1) * periods_s
+        updates_s = np.maximum(busy_s.max(axis=1), shortest_s)
         averages = min(count / (self.gossip_every or 1), 1)
         hidden_s, exposed_s = updates_s + averages * rough_average_s(environment)
         return hidden_s, exposed_s

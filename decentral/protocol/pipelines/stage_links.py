@@ -8,9 +8,9 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral._internal import ties
-from decentral.cluster.traffic.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.protocol.base import Environment
-from decentral.protocol.collectives import simultaneous_transmissions_ns, spans_sites, step_ns
+from decentral.protocol.collectives import spans_sites
 
 
 def forwarding_workers(n: int, stages: int) -> np.ndarray:
@@ -61,7 +61,8 @@ def rough_average_s(environment: Environment) -> float:
         return 0.0
     sizes_bytes = np.resize(costs.stage_bytes or costs.message_bytes, n) * 2 * (1 - stages / n)
     rings = [(worker, (worker + stages) % n, sizes_bytes[worker]) for worker in range(n)]
-    return step_ns(link_table(environment, rings, environment.seed), np.arange(n)) / 1e9
+    table = link_table(environment, rings, environment.seed)
+    return float((finish_times_ns(table, np.arange(n)) + table.latency_ns).max()) / 1e9
 
 
 class StageOrder(NamedTuple):
@@ -96,7 +97,7 @@ def order_along_network(environment: Environment) -> StageOrder | None:
     def messages_ns(order: np.ndarray) -> float:
         ends = order[source.astype(int)], order[target.astype(int)]
         table = LinkTable.between(links, *ends, size_bytes, environment.seed)
-        sending_ns = simultaneous_transmissions_ns(table, np.arange(len(table)))
+        sending_ns = finish_times_ns(table, np.arange(len(table)))
         return float(sending_ns.sum(dtype=float) + table.latency_ns.sum(dtype=float))
 
     chains = []
