@@ -3,6 +3,7 @@ ordinary backpropagation.
 """
 
 import dataclasses
+import functools
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,8 @@ from hypothesis import strategies as st
 
 import decentral as dc
 from decentral.analysis.pipeline import delays
+from decentral.analysis.staleness import staleness
+from decentral.analysis.trace_summary import trace_table
 from decentral.cluster import LogNormal
 from decentral.cost import price
 from decentral.problem import pipelined
@@ -264,3 +267,50 @@ def test_each_seed_of_a_pipeline_may_stop_in_the_middle_of_an_update():
         dc.replay(
             merge([whole, *[whole.cut(1)] * 4]), arguments["problem"], dc.GPipe(0.1, accumulate=2)
         )
+
+
+@dc.pytree
+class WithFactors(dc.PipeDream):
+    factors: object = None
+
+    def descend(self, stage, state, gradient):
+        factor = jnp.asarray(self.factors)[stage.index]
+        return super().descend(stage, state, jax.tree.map(lambda leaf: factor * leaf, gradient))
+
+
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_equal_stages_read_their_own_settings_by_their_index(executor):
+    def layer(weights, x):
+        return jnp.tanh(x @ weights)
+
+    def loss(params, batch):
+        return jnp.mean(
+            (functools.reduce(lambda x, w: layer(w, x), params, batch[0]) - batch[1]) ** 2
+        )
+
+    generator = np.random.default_rng(0)
+    start = list(generator.normal(size=(STAGES, WIDTH, WIDTH)))
+    data = tuple(generator.normal(size=(2, 48, WIDTH)))
+    problem = dc.Problem.from_loss(loss, start, data, n=2 * STAGES, stages=[layer] * STAGES)
+    method = WithFactors(0.1, factors=np.array([1.0, 1.0, 0.0, 1.0]))
+    result = dc.simulate(problem, "complete", method, stop=10.0, executor=executor)
+    has_moved = [not np.array_equal(*pair) for pair in zip(result.model(), start, strict=True)]
+    assert has_moved == [True, True, False, True]
+
+
+def test_values_per_worker_are_rejected_in_favor_of_the_index():
+    method = WithFactors(0.1, factors=dc.PerWorker(np.ones(STAGES)))
+    with raises_invalid("algorithm", "stage.index"):
+        dc.simulate(**Case(dc.PipeDream).arguments() | {"algorithm": method}, stop=3.0)
+
+
+def test_the_summary_of_a_trace_counts_a_pipelines_gradients_and_updates(tmp_path):
+    arguments = Case(dc.OneFOneB, accumulate=4, replicas=2).arguments()
+    stop = dc.StopAtGradients(24)
+    dc.simulate(**arguments, stop=stop).trace.save(tmp_path / "trace.npz")
+    by_hand = arguments["protocol"].timeline(environment_of(**arguments), stop, 0)
+    for trace in (dc.Trace.load(tmp_path / "trace.npz"), by_hand):
+        assert not staleness(trace).updates.any()
+        assert delays(trace, k=1).updates.any()
+        (row,) = (line for line in trace_table({"t": trace}).splitlines() if "per pipeline" in line)
+        assert row.split()[4:7] == ["2", "12", "12"]

@@ -315,8 +315,8 @@ def test_the_shares_of_the_time_explain_the_mfu_and_the_gain_from_free_links(dra
 @pytest.mark.law(PIPELINES - {"dfa"}, count=4, kept=[("1f1b", 1), ("gpipe", 1), ("gpipe", 2)])
 def test_on_slow_links_a_pipeline_gets_the_best_micro_batches_and_its_whole_overhead(draw):
     graph = nx.path_graph(draw.choice("sites", [2, 3]))
-    nx.set_edge_attributes(graph, 0.004, "latency_s")
-    nx.set_edge_attributes(graph, 10 ** draw.uniform("rate", 8.7, 9.7), "bandwidth_bytes_per_s")
+    nx.set_edge_attributes(graph, 10 ** draw.uniform("latency", -3, -1), "latency_s")
+    nx.set_edge_attributes(graph, 10 ** draw.uniform("rate", 8.7, 10.7), "bandwidth_bytes_per_s")
     hardware = H100 | {"devices_per_worker": 32}
     cluster = {"file": graph, "model": DENSE, "hardware": hardware, "global_batch": 128}
     chosen = cost.price(draw.method, cluster).performance
@@ -328,6 +328,26 @@ def test_on_slow_links_a_pipeline_gets_the_best_micro_batches_and_its_whole_over
     remaining = chosen.tokens_per_s / free.performance.tokens_per_s
     expected = 1 - remaining * (1 - free.performance.overhead)
     assert chosen.overhead == pytest.approx(expected, abs=0.03)
+
+
+@pytest.mark.law(PIPELINES, count=3, kept=[("petra", 0), ("1f1b", 1)])
+def test_the_order_of_the_sites_hardly_changes_the_price_of_a_pipeline(draw):
+    sites = draw.choice("sites", [3, 4, 6, 8])
+    tree = nx.random_labeled_tree(sites, seed=draw.seed)
+    network = draw.choice("network", [tree, nx.path_graph(sites), nx.cycle_graph(sites)])
+    for ends, link in network.edges.items():
+        link["latency_s"] = draw.uniform(f"latency {ends}", 0.002, 0.05)
+        link["bandwidth_bytes_per_s"] = 10 ** draw.uniform(f"rate {ends}", 8, 10)
+
+    def tokens_per_s(listing):
+        graph = nx.empty_graph([f"site {site}" for site in listing])
+        graph.update(nx.relabel_nodes(network, "site {}".format))
+        cluster = {"file": graph, "model": DENSE, "hardware": H100, "global_batch": 64}
+        return cost.price(draw.method, cluster).performance.tokens_per_s
+
+    shuffled = np.random.default_rng(draw.seed).permutation(sites)
+    slower, faster = sorted(map(tokens_per_s, (range(sites), shuffled)))
+    assert slower > 0.7 * faster
 
 
 @pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:4])

@@ -55,6 +55,7 @@ from decentral.protocol.pipelines.stage_links import (
     forwarding_workers,
     link_table,
     order_along_network,
+    placement_setting,
     rough_average_s,
 )
 from decentral.protocol.stop import Stop, StopAtGradients
@@ -284,6 +285,13 @@ class Pipeline(NodeProtocol):
             return None
         pipelines = environment.topology.n // len(environment.costs.stages)
         return pipelines * environment.requirements.local_steps
+
+    def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
+        """Return the events of one seed, which know how many batches form an update."""
+        trace = super().timeline(environment, stop, seed)
+        count = environment.requirements.local_steps
+        seed_run = dataclasses.replace(trace.seed_runs[0], batches_per_update=count)
+        return dataclasses.replace(trace, seed_runs=(seed_run,))
 
     def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
         # Whether there are flushes may depend on the algorithm.
@@ -599,7 +607,7 @@ class Pipeline(NodeProtocol):
             if (worker, worker + 1) not in edges:
                 advice = f"Use the topology 'pipelines' with stages = {stages}"
                 if order := order_along_network(environment):
-                    advice += f" and the network as the cluster, and set {order.setting}"
+                    advice += f" and the network as the cluster, and set {placement_setting(order.placement)}"
                 raise Conflict(
                     "topology",
                     f"Workers {worker} and {worker + 1} hold the consecutive stages {stage} and "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -78,10 +79,10 @@ class StageOrder(NamedTuple):
     placement: tuple[str | int, ...]
     saving: float
 
-    @property
-    def setting(self) -> str:
-        """The line of a spec that gives a run this order."""
-        return f"cluster.links.placement = {json.dumps(self.placement, ensure_ascii=False)}"
+
+def placement_setting(placement: Sequence[str | int]) -> str:
+    """Return the line of a spec that puts the workers at these sites."""
+    return f"cluster.links.placement = {json.dumps(placement, ensure_ascii=False)}"
 
 
 def order_along_network(environment: Environment) -> StageOrder | None:

@@ -362,7 +362,7 @@ def test_charts_and_summaries():
     assert traffic.messages[traffic.sender != 3].tolist() == [6, 6, 6]
     assert traffic.messages[traffic.sender == 3].sum() == 3
     assert staleness(trace).updates.size == 24
-    assert "delay (update passes)" in trace_table({"dfa": trace})
+    assert "delay (updates)" in trace_table({"dfa": trace})
     labels = [text.get_text() for text in gantt_figure(trace).legends[0].get_texts()]
     assert labels == ["forward", "update from the broadcast error", "idle"]
 

@@ -1,0 +1,209 @@
+"""A pipeline is divided for its model, and its stages are ordered along its network."""
+
+import itertools
+import json
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import decentral as dc
+from decentral import cost
+from tests.helpers.errors import mentions, raises_invalid, warns_with
+
+H100 = {"device": "H100-SXM5"}
+NODE = {"hardware": H100, "model": "1b", "workers": 4, "batch": 2}
+LARGE_VOCABULARY = {"layers": 36, "hidden": 2560, "heads": 20, "ffn": 9728, "gated": True}
+LARGE_VOCABULARY |= {"vocab": 151936, "sequence": 2048, "tied": False}
+UNTIED = {"name": "1b", "tied": False}
+CHAIN = ["Lisbon", "Madrid", "Zurich", "Berlin"]
+METHODS = ["petra", "pipedream", "gpipe", "1f1b", "dfa"]
+
+
+def layers_of(price):
+    return [stage.layers for stage in price.environment.worker_step.stage_workloads]
+
+
+def chain(listing=tuple(sorted(CHAIN)), latency_s=0.005, bytes_per_s=1.25e9, **settings):
+    graph = nx.empty_graph(listing)
+    nx.add_path(graph, CHAIN, latency_s=latency_s, bandwidth_bytes_per_s=bytes_per_s)
+    hardware = H100 | {"devices_per_worker": 8}
+    return {"file": graph, "hardware": hardware, "model": UNTIED, "global_batch": 64, **settings}
+
+
+def run(method, cluster, stop, topology="complete", accumulate=4):
+    problem = dc.problem.mlp(4, blocks=2, reversible=True, data="clusters", hidden=(4,))
+    algorithm = {"kind": method, "accumulate": accumulate, "optimizer": 1e-4}
+    record = {"count": 1, "evaluate": False}
+    return dc.simulate(problem, topology, algorithm, cluster=cluster, stop=stop, record=record)
+
+
+# -- the work of a stage ---------------------------------------------------------------------------
+
+
+def test_only_the_earlier_stages_of_petra_pay_for_a_reconstruction():
+    def price(**settings):
+        return cost.price({"kind": "petra", "accumulate": 4}, NODE, dc.Pipeline(**settings))
+
+    def stage_times_s(result):
+        return result.protocol.stage_times_s(result.environment)
+
+    default, one_stream, storing = price(), price(streams=1), price(reconstruct=0, streams=1)
+    assert default.step_s == pytest.approx(one_stream.step_s, rel=0.01)
+    assert default.step_s / 4 == pytest.approx(stage_times_s(default).max(), rel=0.01)
+    times_per_share_s = [
+        stage_times_s(each)
+        / [stage.share for stage in each.environment.worker_step.stage_workloads]
+        for each in (default, storing)
+    ]
+    np.testing.assert_allclose(np.divide(*times_per_share_s), [4 / 3] * 3 + [1], rtol=0.04)
+    assert price(reconstruct=2).step_s > 1.1 * default.step_s
+
+
+def test_a_last_stage_that_can_store_its_activations_recomputes_nothing():
+    def last_s(recompute):
+        result = cost.price("1f1b", NODE | {"parallelism": {"recompute": recompute}})
+        last = result.environment.worker_step.stage_workloads[-1]
+        return result.protocol.stage_times_s(result.environment)[-1] / last.share
+
+    assert last_s("full") == pytest.approx(last_s("none"), rel=0.02)
+
+
+# -- the division ----------------------------------------------------------------------------------
+
+
+def test_the_stage_with_a_large_output_matrix_gets_fewer_layers():
+    cluster = {"hardware": H100 | {"efficiency": 0.4}, "workers": 8, "global_batch": 256}
+    cluster["model"] = LARGE_VOCABULARY
+    price = cost.price("pipedream", cluster)
+    assert layers_of(price) == [5] * 7 + [1]
+    assert price.performance.mfu > 0.95 * 0.4
+    assert layers_of(cost.price("petra", cluster))[-1] > 1  # That stage reconstructs nothing.
+
+
+def test_a_slow_stage_gets_fewer_layers():
+    price = cost.price("pipedream", NODE | {"speeds": [1, 0.5, 1, 1]})
+    assert layers_of(price)[1] == 3 and sum(layers_of(price)) == 20
+
+
+def test_stages_keep_equally_many_layers_if_only_those_fit():
+    def price(memory_bytes):
+        hardware = H100 | {"memory_bytes": memory_bytes}
+        cluster = {"hardware": hardware, "model": LARGE_VOCABULARY, "workers": 4, "batch": 1}
+        return cost.price("pipedream", cluster | {"speeds": [1, 1, 1, 0.2]})
+
+    roomy, tight = price(80e9), price(44e9)
+    assert max(layers_of(roomy)) > 9 and roomy.performance.memory_bytes > 44e9
+    assert layers_of(tight) == [9] * 4 and tight.environment.worker_step.memory.fits
+
+
+def test_a_fast_stage_gets_no_layers_whose_all_reduce_would_cost_more_than_they_save():
+    cluster = NODE | {"workers": 8, "speeds": [1, 3, 1, 1]}
+    assert layers_of(cost.price("1f1b", cluster, stages=4))[1] > 8
+    narrow = cluster | {"links": {"nic_bytes_per_s": 1e8}}
+    assert layers_of(cost.price("1f1b", narrow, stages=4)) == [5] * 4
+
+
+# -- the micro-batches -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("method", ["1f1b", "gpipe", "pipedream"])
+def test_the_micro_batches_suit_long_latencies(method):
+    cluster = chain(CHAIN, latency_s=0.04, bytes_per_s=12.5e9, hardware=H100)
+    by_hand = [cost.price({"kind": method, "accumulate": 2**k}, cluster) for k in range(7)]
+    fastest = max(price.performance.tokens_per_s for price in by_hand)
+    assert cost.price(method, cluster).performance.tokens_per_s > 0.98 * fastest
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(("workers", "accumulate"), [(4, 4), (4, 96), (8, 4), (8, 96)])
+def test_a_short_simulation_has_the_pace_of_a_long_one(method, workers, accumulate):
+    cluster = NODE | {"workers": workers, "links": {"latency_s": 0.01, "nic_bytes_per_s": 1e10}}
+    price = cost.price({"kind": method, "accumulate": accumulate}, cluster, stages=4)
+    update_s = price.protocol.simulated_update_s(price.environment)
+    assert update_s == pytest.approx(price.step_s * accumulate / 4, rel=0.03)
+
+
+# -- the order -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_run_with_the_printed_placement_has_the_throughput_of_the_price(method):
+    price = cost.price({"kind": method, "accumulate": 4}, chain())
+    if method != "dfa":  # Its last stage belongs in the middle, since it sends to all others.
+        assert list(price.placement) in (CHAIN, CHAIN[::-1])
+    cluster = chain(links={"placement": list(price.placement)})
+    result = run(method, cluster, stop=200.5 * price.step_s)
+    assert result.performance.tokens_per_s == pytest.approx(
+        price.performance.tokens_per_s, rel=0.03
+    )
+
+
+def test_reordered_workers_keep_the_devices_the_speeds_and_the_prices_of_their_sites():
+    cluster = chain()
+    sites = cluster["file"].nodes
+    sites["Madrid"].update(device="A100-SXM4-80GB", speed=0.5)
+    for number, name in enumerate(CHAIN, 1):
+        sites[name]["device_hour"] = number
+    price = cost.price("1f1b", cluster)
+    placed = cost.price("1f1b", cluster | {"links": {"placement": list(price.placement)}})
+    assert placed.placement is None
+    assert placed.step_s == price.step_s
+    ours, expected = price.environment.cluster, placed.environment.cluster
+    assert (ours.hardware, ours.prices.device_hour) == (
+        expected.hardware,
+        expected.prices.device_hour,
+    )
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"cluster": chain(CHAIN)},
+        {"cluster": chain(), "topology": "complete"},
+        {"cluster": chain(links={"placement": sorted(CHAIN)})},
+        {"cluster": chain(speeds=[1, 1, 0.9, 1])},
+        {"cluster": chain(latency_s=1e-6, bytes_per_s=1e13)},
+        {"cluster": NODE | {"links": {"latency_s": 0.1}}},
+    ],
+    ids=["along", "topology", "placement", "speeds by rank", "fast links", "equal links"],
+)
+def test_the_order_stays_if_it_is_the_users_or_hardly_matters(arguments):
+    assert cost.price("1f1b", **arguments).placement is None
+
+
+def test_regions_that_are_listed_alternately_are_crossed_once():
+    graph = nx.empty_graph(["eu1", "us1", "eu2", "us2"])
+    for first, second in itertools.combinations(graph, 2):
+        graph.add_edge(first, second, latency_s=0.002 if first[:2] == second[:2] else 0.05)
+    price = cost.price("1f1b", {"file": graph, "hardware": H100, "model": "1b", "global_batch": 64})
+    assert len(list(itertools.groupby(site[:2] for site in price.placement))) == 2
+
+
+def test_a_run_keeps_its_order_and_names_a_better_one():
+    price = cost.price({"kind": "petra", "accumulate": 4}, chain())
+    setting = f"links.placement = {json.dumps(price.placement)}"
+    with warns_with(dc.RunWarning, setting):
+        result = run("petra", chain(), stop=50 * price.step_s)
+    assert result.performance.tokens_per_s < 0.7 * price.performance.tokens_per_s
+    cluster = chain()
+    network = cluster.pop("file")
+    with raises_invalid("topology", setting):
+        run("petra", cluster, stop=1.0, topology=network)
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [chain(latency_s=1e-6, bytes_per_s=1e13), chain(links={"placement": sorted(CHAIN)})],
+    ids=["fast links", "placement"],
+)
+def test_a_run_is_silent_if_its_order_is_harmless_or_chosen(cluster):
+    run("petra", cluster, stop=3.0)  # Any warning fails a test.
+
+
+def test_the_tables_name_the_placement_and_the_division():
+    spec = {"cluster": chain(bytes_per_s=5e10, latency_s=0.02)}
+    report = cost.compare_methods(spec, algorithms=["1f1b"])
+    setting = f"links.placement = {json.dumps(report.prices['1f1b'].placement)}"
+    assert mentions(" ".join(report.table().split()), setting)
+    assert mentions(" ".join(report.table(why=True).split()), "5, 5, 6 and 4")
