@@ -192,13 +192,8 @@ def test_a_pipeline_costs_the_same_within_a_worker_as_event_by_event(model):
     )
     assert staged.update_s == pytest.approx(whole.update_s, rel=0.05)
     # Within a worker, the stages have equally many layers, so a ResNet is cut at other widths.
-    balanced, equal = (
-        sum(stage.output_bytes for stage in stages)
-        for stages in (
-            staged.environment.worker_step.stage_workloads,
-            cost.model_from(model).stages(4),
-        )
-    )
+    balanced = sum(stage.output_bytes for stage in staged.environment.worker_step.stage_workloads)
+    equal = sum(stage.output_bytes for stage in cost.model_from(model).stages(4))
     assert staged.sent_bytes * staged.gradients_per_update * 4 == pytest.approx(
         whole.sent_bytes * balanced / equal, rel=0.01
     )

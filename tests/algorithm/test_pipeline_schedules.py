@@ -3,7 +3,6 @@ ordinary backpropagation.
 """
 
 import dataclasses
-import functools
 
 import jax
 import jax.numpy as jnp
@@ -148,7 +147,7 @@ def test_capacities_bytes_and_staleness(case):
     )
 
     if case.method in LEADS:
-        late = delays(trace)
+        late = delays(trace, k=1)
         leads = np.array(LEADS[case.method])[late.worker % STAGES]
         np.testing.assert_array_equal(late.updates, np.minimum(late.batch, leads))
     else:
@@ -284,9 +283,10 @@ def test_equal_stages_read_their_own_settings_by_their_index(executor):
         return jnp.tanh(x @ weights)
 
     def loss(params, batch):
-        return jnp.mean(
-            (functools.reduce(lambda x, w: layer(w, x), params, batch[0]) - batch[1]) ** 2
-        )
+        x, y = batch
+        for weights in params:
+            x = layer(weights, x)
+        return jnp.mean((x - y) ** 2)
 
     generator = np.random.default_rng(0)
     start = list(generator.normal(size=(STAGES, WIDTH, WIDTH)))

@@ -17,6 +17,7 @@ LARGE_VOCABULARY = {"layers": 36, "hidden": 2560, "heads": 20, "ffn": 9728, "gat
 LARGE_VOCABULARY |= {"vocab": 151936, "sequence": 2048, "tied": False}
 UNTIED = {"name": "1b", "tied": False}
 CHAIN = ["Lisbon", "Madrid", "Zurich", "Berlin"]
+BY_NAME = sorted(CHAIN)
 METHODS = ["petra", "pipedream", "gpipe", "1f1b", "dfa"]
 
 
@@ -24,7 +25,16 @@ def layers_of(price):
     return [stage.layers for stage in price.environment.worker_step.stage_workloads]
 
 
-def chain(listing=tuple(sorted(CHAIN)), latency_s=0.005, bytes_per_s=1.25e9, **settings):
+def stage_times_s(price):
+    return price.protocol.stage_times_s(price.environment)
+
+
+def times_per_share_s(price):
+    stages = price.environment.worker_step.stage_workloads
+    return stage_times_s(price) / [stage.share for stage in stages]
+
+
+def chain(listing=BY_NAME, latency_s=0.005, bytes_per_s=1.25e9, **settings):
     graph = nx.empty_graph(listing)
     nx.add_path(graph, CHAIN, latency_s=latency_s, bandwidth_bytes_per_s=bytes_per_s)
     hardware = H100 | {"devices_per_worker": 8}
@@ -45,26 +55,18 @@ def test_only_the_earlier_stages_of_petra_pay_for_a_reconstruction():
     def price(**settings):
         return cost.price({"kind": "petra", "accumulate": 4}, NODE, dc.Pipeline(**settings))
 
-    def stage_times_s(result):
-        return result.protocol.stage_times_s(result.environment)
-
     default, one_stream, storing = price(), price(streams=1), price(reconstruct=0, streams=1)
     assert default.step_s == pytest.approx(one_stream.step_s, rel=0.01)
     assert default.step_s / 4 == pytest.approx(stage_times_s(default).max(), rel=0.01)
-    times_per_share_s = [
-        stage_times_s(each)
-        / [stage.share for stage in each.environment.worker_step.stage_workloads]
-        for each in (default, storing)
-    ]
-    np.testing.assert_allclose(np.divide(*times_per_share_s), [4 / 3] * 3 + [1], rtol=0.04)
+    ratios = times_per_share_s(default) / times_per_share_s(storing)
+    np.testing.assert_allclose(ratios, [4 / 3] * 3 + [1], rtol=0.04)
     assert price(reconstruct=2).step_s > 1.1 * default.step_s
 
 
 def test_a_last_stage_that_can_store_its_activations_recomputes_nothing():
     def last_s(recompute):
         result = cost.price("1f1b", NODE | {"parallelism": {"recompute": recompute}})
-        last = result.environment.worker_step.stage_workloads[-1]
-        return result.protocol.stage_times_s(result.environment)[-1] / last.share
+        return times_per_share_s(result)[-1]
 
     assert last_s("full") == pytest.approx(last_s("none"), rel=0.02)
 
@@ -83,7 +85,8 @@ def test_the_stage_with_a_large_output_matrix_gets_fewer_layers():
 
 def test_a_slow_stage_gets_fewer_layers():
     price = cost.price("pipedream", NODE | {"speeds": [1, 0.5, 1, 1]})
-    assert layers_of(price)[1] == 3 and sum(layers_of(price)) == 20
+    assert layers_of(price)[1] == 3
+    assert sum(layers_of(price)) == 20
 
 
 def test_stages_keep_equally_many_layers_if_only_those_fit():
@@ -93,8 +96,10 @@ def test_stages_keep_equally_many_layers_if_only_those_fit():
         return cost.price("pipedream", cluster | {"speeds": [1, 1, 1, 0.2]})
 
     roomy, tight = price(80e9), price(44e9)
-    assert max(layers_of(roomy)) > 9 and roomy.performance.memory_bytes > 44e9
-    assert layers_of(tight) == [9] * 4 and tight.environment.worker_step.memory.fits
+    assert max(layers_of(roomy)) > 9
+    assert roomy.performance.memory_bytes > 44e9
+    assert layers_of(tight) == [9] * 4
+    assert tight.environment.worker_step.memory.fits
 
 
 def test_a_fast_stage_gets_no_layers_whose_all_reduce_would_cost_more_than_they_save():

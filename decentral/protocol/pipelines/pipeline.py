@@ -607,7 +607,8 @@ class Pipeline(NodeProtocol):
             if (worker, worker + 1) not in edges:
                 advice = f"Use the topology 'pipelines' with stages = {stages}"
                 if order := order_along_network(environment):
-                    advice += f" and the network as the cluster, and set {placement_setting(order.placement)}"
+                    setting = placement_setting(order.placement)
+                    advice += f" and the network as the cluster, and set {setting}"
                 raise Conflict(
                     "topology",
                     f"Workers {worker} and {worker + 1} hold the consecutive stages {stage} and "

@@ -110,6 +110,6 @@ def order_along_network(environment: Environment) -> StageOrder | None:
     best = ties.smallest([given, chain, chain[::-1]], key=messages_ns)
     if best is given:
         return None
-    names = getattr(links, "sites", ()) or range(links.n_sites)
+    names = getattr(links, "sites", ()) or range(int(links.n_sites))
     placement = tuple(names[site] for site in links.site_of(best))
     return StageOrder(best, placement, 1 - messages_ns(best) / messages_ns(given))
