@@ -14,7 +14,7 @@ from functools import cache, partial
 
 from decentral._internal.progress import explained_wait
 from decentral._internal.units import format_number
-from decentral.cost.methods import MethodPrice
+from decentral.cost.methods import MethodPrice, step_of
 from decentral.cost.pricing import Price
 from decentral.cost.report import CostReport, Section
 from decentral.errors import check_number
@@ -78,7 +78,10 @@ def _utilization(priced: Callable[[float], Price], bytes_per_s: float) -> float:
     exchanged_share = 1.0
     if ideal.exchanges and result.exchanges is not None:
         exchanged_share = min(result.exchanges / ideal.exchanges, 1.0)
-    return exchanged_share * min(ideal.compute_s / result.step_s, 1.0)
+    compute_s = ideal.compute_s
+    if result.environment.costs.stages:  # A pipeline's micro-batches depend on the bandwidth.
+        compute_s *= step_of(result).batch / step_of(ideal).batch
+    return exchanged_share * min(compute_s / result.step_s, 1.0)
 
 
 def _with_bandwidth(result: MethodPrice, bytes_per_s: float) -> Price:

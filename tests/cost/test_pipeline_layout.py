@@ -41,11 +41,11 @@ def chain(listing=BY_NAME, latency_s=0.005, bytes_per_s=1.25e9, **settings):
     return {"file": graph, "hardware": hardware, "model": UNTIED, "global_batch": 64, **settings}
 
 
-def run(method, cluster, stop, topology="complete", accumulate=4):
-    problem = dc.problem.mlp(4, blocks=2, reversible=True, data="clusters", hidden=(4,))
-    algorithm = {"kind": method, "accumulate": accumulate, "optimizer": 1e-4}
-    record = {"count": 1, "evaluate": False}
-    return dc.simulate(problem, topology, algorithm, cluster=cluster, stop=stop, record=record)
+def run(method, cluster, stop, topology="complete", workers=4, **options):
+    problem = dc.problem.mlp(workers, blocks=2, reversible=True, data="clusters", hidden=(4,))
+    algorithm = {"kind": method, "accumulate": 4, "optimizer": 1e-4}
+    options |= {"cluster": cluster, "stop": stop, "record": {"count": 1, "evaluate": False}}
+    return dc.simulate(problem, topology, algorithm, **options)
 
 
 # -- the work of a stage ---------------------------------------------------------------------------
@@ -61,6 +61,18 @@ def test_only_the_earlier_stages_of_petra_pay_for_a_reconstruction():
     ratios = times_per_share_s(default) / times_per_share_s(storing)
     np.testing.assert_allclose(ratios, [4 / 3] * 3 + [1], rtol=0.04)
     assert price(reconstruct=2).step_s > 1.1 * default.step_s
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_two_streams_share_a_named_device(method):
+    one, two = (cost.price(method, NODE, dc.Pipeline(streams=count)) for count in (1, 2))
+    assert one.step_s == two.step_s
+
+
+def test_a_last_stage_without_the_memory_for_its_activations_recomputes_them():
+    cluster = NODE | {"model": {"name": "7b", "sequence": 65536}, "batch": 1}
+    times_s = times_per_share_s(cost.price("1f1b", cluster))
+    assert times_s[-1] == pytest.approx(times_s[0], rel=0.02)
 
 
 def test_a_last_stage_that_can_store_its_activations_recomputes_nothing():
@@ -83,10 +95,21 @@ def test_the_stage_with_a_large_output_matrix_gets_fewer_layers():
     assert layers_of(cost.price("petra", cluster))[-1] > 1  # That stage reconstructs nothing.
 
 
-def test_a_slow_stage_gets_fewer_layers():
-    price = cost.price("pipedream", NODE | {"speeds": [1, 0.5, 1, 1]})
+@pytest.mark.parametrize("workers", [4, 8])
+def test_a_stage_with_a_slow_replica_gets_fewer_layers(workers):
+    speeds = [1, 0.5] + [1] * (workers - 2)
+    price = cost.price("pipedream", NODE | {"workers": workers, "speeds": speeds}, stages=4)
     assert layers_of(price)[1] == 3
     assert sum(layers_of(price)) == 20
+
+
+def test_each_seed_divides_the_layers_by_its_own_speeds():
+    cluster = NODE | {"speed_sigma": 0.5, "links": {"nic_bytes_per_s": 4e11}}
+    both, *single = (
+        run("1f1b", cluster, stop=10.0, seeds=seeds).performance.tokens_per_s
+        for seeds in ([0, 1], [0], [1])
+    )
+    assert both == pytest.approx(np.mean(single), rel=0.005)
 
 
 def test_stages_keep_equally_many_layers_if_only_those_fit():
@@ -175,6 +198,32 @@ def test_reordered_workers_keep_the_devices_the_speeds_and_the_prices_of_their_s
 )
 def test_the_order_stays_if_it_is_the_users_or_hardly_matters(arguments):
     assert cost.price("1f1b", **arguments).placement is None
+
+
+def test_reordered_workers_keep_the_opus_of_their_sites():
+    cluster = chain(["Lisbon", "Berlin", "Madrid", "Zurich"])
+    nx.set_node_attributes(cluster["file"], 1, "optical_units")
+    method = {"kind": "dfa", "accumulate": 4, "feedback": {"kind": "intensity"}}
+    price = cost.price(method, cluster)
+    placed = cost.price(method, cluster | {"links": {"placement": list(price.placement)}})
+    assert price.environment.cluster.optical_units == placed.environment.cluster.optical_units
+
+
+def test_an_order_that_does_not_fit_into_memory_is_not_taken():
+    cluster = chain(hardware=H100, batch=2)
+    del cluster["global_batch"]
+    cluster["file"].nodes["Lisbon"]["memory_bytes"] = 7e9
+    assert cost.price({"kind": "1f1b", "accumulate": 4}, cluster).placement is None
+
+
+def test_replicas_that_share_a_region_are_not_torn_apart():
+    graph = nx.empty_graph([region + number for number in "12" for region in "abcd"])
+    for first, second in itertools.combinations(graph, 2):
+        rate = 1.25e10 if first[0] == second[0] else 1.25e8
+        graph.add_edge(first, second, latency_s=0.002, bandwidth_bytes_per_s=rate)
+    cluster = {"file": graph, "hardware": H100, "model": UNTIED, "global_batch": 16}
+    assert cost.price({"kind": "1f1b", "accumulate": 4}, cluster, stages=4).placement is None
+    run("1f1b", cluster, stop=30.0, workers=8)  # Any warning fails a test.
 
 
 def test_regions_that_are_listed_alternately_are_crossed_once():

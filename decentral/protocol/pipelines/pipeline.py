@@ -174,7 +174,7 @@ class Pipeline(NodeProtocol):
             as ``forward``. The default is ``forward + backward``. It cannot be set for ``dfa``.
         streams: The number of passes that a stage can run at a time, like CUDA streams. The default
             is 2 for ``petra`` and 1 otherwise. With 2, a stage can run a forward and a backward
-            pass at the same time.
+            pass at the same time. Named devices always run one pass at a time.
         gossip_every: The backward passes, rounded up to whole updates, between two rounds of gossip
             among the replicas of a stage, or None for all-reduces.
         feedback_s: For ``dfa``, the time in seconds that a separate device needs to compute the
@@ -244,8 +244,8 @@ class Pipeline(NodeProtocol):
                 )
                 raise Conflict(f"protocol.{name}", message, value)
 
-    def completed(self, requirements: Requirements) -> Pipeline:
-        """Return a copy with the schedule and the flushes of an algorithm.
+    def completed(self, requirements: Requirements, cluster: Cluster | None = None) -> Pipeline:
+        """Return a copy with an algorithm's schedule and flushes, and a cluster's streams.
 
         Raises:
             InvalidInput: The protocol's settings contradict the algorithm.
@@ -267,7 +267,14 @@ class Pipeline(NodeProtocol):
         micro_batches = (
             requirements.local_steps if schedule in ("gpipe", "1f1b") else self.micro_batches
         )
-        return dataclasses.replace(self, schedule=schedule, micro_batches=micro_batches)
+        # Concurrent passes would share a real device, and together take no less time.
+        streams = 1 if cluster is not None and cluster.hardware else self.streams
+        return dataclasses.replace(
+            self, schedule=schedule, micro_batches=micro_batches, streams=streams
+        )
+
+    def _completed_for(self, environment: Environment) -> Pipeline:
+        return self.completed(environment.requirements, environment.cluster)
 
     @property
     def has_flushes(self) -> bool:
@@ -386,7 +393,7 @@ class Pipeline(NodeProtocol):
         :meta private:
         """
         costs = environment.costs
-        stages = self.completed(environment.requirements)._of_stages(costs)
+        stages = self._completed_for(environment)._of_stages(costs)
         occupancies = [stage.inner_occupancy for stage in stages]
         if not broadcasts_errors(environment):
             occupancies[-1] = stages[-1].costs[2]
@@ -400,7 +407,7 @@ class Pipeline(NodeProtocol):
 
         :meta private:
         """
-        pipeline = self.completed(environment.requirements)
+        pipeline = self._completed_for(environment)
         count = environment.requirements.local_steps
         stages_s = self.stage_times_s(environment)
         table = link_table(environment, batch_links(environment), environment.seed)
@@ -546,7 +553,7 @@ class Pipeline(NodeProtocol):
             InvalidInput: One of these conditions is not met, or the cluster has faults, which would
                 stall a pipeline permanently.
         """
-        pipeline = self.completed(requirements)
+        pipeline = self.completed(requirements, cluster)
         pattern = "feedback" if pipeline._dfa else "stages"
         requirements.choose("pipeline", (pattern,), f"with schedule = {pipeline.schedule!r}")
         stages = len(costs.stages)
@@ -675,7 +682,7 @@ class Pipeline(NodeProtocol):
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""
         table = link_table(environment, batch_links(environment), environment.seed)
-        stages = self.completed(environment.requirements)._of_stages(environment.costs)
+        stages = self._completed_for(environment)._of_stages(environment.costs)
         return (
             2 * message_s(table, environment.topology.n) / max(stage.occupancy for stage in stages)
         )
@@ -770,7 +777,7 @@ class Pipeline(NodeProtocol):
         return [before_update, *gossip]
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        pipeline = self.completed(environment.requirements)
+        pipeline = self._completed_for(environment)
         n = environment.topology.n
         before_update, *gossip = self._meetings(environment, seed)
         row = len(batch_links(environment))

@@ -469,7 +469,7 @@ class TimeShares:
         if self.unforced is not None:
             shares = self.unforced.by_cause()
             shares["between workers"] += self.busy - self.unforced.busy
-            return shares
+            return shares | {"peak": self.mfu}
         step = self.step
         shares = self.parts_of(step.on_free_links)
         on_free_links = sum(shares.values()) - shares["between nodes"]
