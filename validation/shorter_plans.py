@@ -1,4 +1,4 @@
-"""Measure what `plan` loses by searching the batch on only the best group of sites.
+"""Measure what `plan` loses by searching the batch on only the best groups of sites.
 
     python validation/shorter_plans.py [CLUSTERS]
 
@@ -6,7 +6,6 @@ The full search tunes the batch on every group that the plan simulates. The scri
 takes over 5% longer than with that search, on any of 20 random clusters.
 """
 
-import dataclasses
 import sys
 from unittest import mock
 
@@ -32,16 +31,6 @@ def unequal_sites(seed: int) -> nx.Graph:
     return graph
 
 
-class FullSearch(planning._Search):
-    """The search that starts each group at its default batch, and tunes that batch."""
-
-    def _near_batch(self, name, capacity, batch):
-        start = dataclasses.replace(self.methods, group=self._groups[capacity]).best_price(name)
-        if not isinstance(start, cost.Price):
-            return start
-        return self._at_best_batch(self._with_best_protocol(start)).price
-
-
 def hours_on(graph: nx.Graph) -> dict[str, float]:
     """Return the pessimistic hours of each method."""
     plan = cost.plan(
@@ -55,7 +44,7 @@ def main(clusters: int = 20) -> int:
     worst = -np.inf
     for seed in range(clusters):
         short = hours_on(unequal_sites(seed))
-        with mock.patch.object(planning, "_Search", FullSearch):
+        with mock.patch.object(planning, "_SEARCHED_PARTS", sys.maxsize):
             full = hours_on(unequal_sites(seed))
         losses = {name: short[name] / full[name] - 1 for name in full}
         print(seed, *(f"{name} {loss:+.1%}" for name, loss in losses.items()), flush=True)

@@ -43,11 +43,13 @@ from decentral.protocol import (
     Pipeline,
     Protocol,
     Rounds,
+    StopAtGradients,
     StopAtTime,
 )
 from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.collectives import CollectiveSchedule, chosen_schedule
 from decentral.protocol.engine.event_loop import Simulator
+from decentral.protocol.pipelines.stage_links import broadcasts_errors
 from decentral.trace.ops import ADOPT, EXCHANGE, has_collectives
 from decentral.trace.trace import Trace
 
@@ -180,13 +182,16 @@ def measure(
         has_scheduled_faults = bool(rescaled.span_s)
         notes += rescaled.notes
 
-    simulation = _simulate_enough(
+    single_update = _single_update(protocol, environment, seed)
+    simulation = single_update or _simulate_enough(
         protocol, environment, seed, horizon_s, target_rounds, has_scheduled_faults
     )
     _check_progress(simulation)
     notes += _notes_on(simulation, has_scheduled_faults)
     # The weighted sum of a quantity over the events is its rate per worker and second.
-    weights = _event_weights(simulation, environment, seed, windowed=not has_scheduled_faults)
+    weights = _event_weights(
+        simulation, environment, seed, windowed=not (has_scheduled_faults or single_update)
+    )
     overload = _overload(protocol, environment, seed, simulation.horizon_s)
     if overload > 1:
         weights /= overload
@@ -288,11 +293,25 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
 
 
 def _longest_pipeline_s(protocol: Pipeline, environment: Environment, rounds: float) -> float:
-    """Return the horizon that gives a pipeline ``MOST_EVENTS``, but at least half its rounds."""
-    events_per_round = environment.topology.n * protocol.events_per_gradient(environment)
+    """Return the horizon in which a pipeline has enough batches, and half its ``rounds``."""
     updates_per_round = len(environment.costs.stages) / environment.requirements.local_steps
     round_s = updates_per_round * max(protocol.rough_update_s(environment))
-    return max(MOST_EVENTS / events_per_round, rounds / 2) * round_s
+    return max(WORKER_ROUNDS / 8 / environment.topology.n, rounds / 2) * round_s
+
+
+def _single_update(protocol: Protocol, environment: Environment, seed: int) -> _Simulation | None:
+    """Simulate one long update of a single pipeline, if the later ones would only repeat it."""
+    n = environment.topology.n
+    is_one_chain = n == len(environment.costs.stages) and not broadcasts_errors(environment)
+    if not (isinstance(protocol, Pipeline) and is_one_chain) or _is_noisy(environment, seed):
+        return None
+    gradients = protocol.step_gradients(environment) or 0
+    rounds = gradients / n
+    if rounds < FEWEST_ROUNDS / 2:
+        return None
+    with collected_warnings() as caught:
+        trace = protocol.timeline(environment, StopAtGradients(gradients), seed)
+    return _Simulation(trace, trace.horizon_s, rounds, 0.0, list(map(str, caught)))
 
 
 def _with_rescaled_faults(
@@ -410,7 +429,7 @@ def _event_weights(
     """Return the weights that turn a sum over events into a rate per worker and second."""
     trace = simulation.trace
     start_s = 0.0
-    if environment.costs.stages:  # A pipeline completes no batch while it fills.
+    if environment.costs.stages and windowed:  # A pipeline completes no batch while it fills.
         start_s = float(trace.time_s[trace.gradients_of_events.argmax()])
     duration_s = simulation.horizon_s - start_s
     progress = np.maximum(trace.time_s - start_s, 0) / duration_s

@@ -93,6 +93,11 @@ class TokenFactor(NamedTuple):
     extrapolations: tuple[str, ...] = ()
 
 
+def best_batch(tokens: float) -> float:
+    """Return the tokens per batch at which a training reaches the lowest loss (Bergsma et al.)."""
+    return 2048 * 0.0306 * tokens**0.383
+
+
 def batch_factors(batch: float | np.ndarray, tokens: float) -> np.ndarray:
     """Return the factor on the tokens at a batch of ``batch`` tokens, under each of two laws.
 
@@ -102,8 +107,7 @@ def batch_factors(batch: float | np.ndarray, tokens: float) -> np.ndarray:
     third-party summaries.
     """
     critical = np.array([2048 * 0.0471 * tokens**0.462, 5 * 512 * 22.91 * (tokens / 1e6) ** 0.47])
-    best_batch = 2048 * 0.0306 * tokens**0.383  # Bergsma et al.
-    return np.maximum((critical + batch) / (critical + best_batch), 1.0)
+    return np.maximum((critical + batch) / (critical + best_batch(tokens)), 1.0)
 
 
 def replica_factor(method: str, parameters: float, replicas: int, local_steps: int) -> TokenFactor:

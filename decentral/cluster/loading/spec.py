@@ -161,7 +161,7 @@ class ClusterSpec:
             )
         if per_worker:
             return [ranks // per_worker]
-        nodes = math.ceil(ranks / self._node_size)
+        nodes = math.ceil(ranks / self.node_size)
         aligned_with_nodes = [
             count for count in divisors(ranks)[::-1] if nodes % count == 0 or count % nodes == 0
         ]
@@ -331,7 +331,7 @@ class ClusterSpec:
         n = check_integer("topology.n", self._ranks() if n is None else n, 1, MOST_WORKERS)
         self._check_placed(n)
         sites = self._site_indices(n).tolist() if self.sites else range(n)
-        graph = self.graph_spec.build(sites, self._node_size if self.has_nodes else None)
+        graph = self.graph_spec.build(sites, self.node_size if self.has_nodes else None)
         graph.name = self.name
         if self.graph_spec.edges or (
             isinstance(self.base.links, TableLinks) and n == len(self.sites)
@@ -346,7 +346,8 @@ class ClusterSpec:
     # -- sizes -------------------------------------------------------------------------------------
 
     @property
-    def _node_size(self) -> int:
+    def node_size(self) -> int:
+        """The number of devices in a node, or 1 if the cluster has no nodes."""
         links = self.base.links
         return (links.node_size or 1) if isinstance(links, NodeLinks) else 1
 
@@ -386,9 +387,9 @@ class ClusterSpec:
         """Return the ranks per worker, which is 1 unless workers divide a cluster of nodes."""
         per_worker = self.default_site.devices_per_worker
         if self.has_nodes and per_worker:
-            if per_worker % self._node_size and self._node_size % per_worker:
+            if per_worker % self.node_size and self.node_size % per_worker:
                 allowed = (
-                    f"a divisor or a multiple of {self._node_size}, the devices of a "
+                    f"a divisor or a multiple of {self.node_size}, the devices of a "
                     "node (links.node_size)"
                 )
                 raise InvalidInput("cluster.hardware.devices_per_worker", per_worker, allowed)
@@ -487,10 +488,10 @@ class ClusterSpec:
             # its ranks together.
             hardware = dataclasses.replace(
                 hardware,
-                node_size=self._node_size,
+                node_size=self.node_size,
                 is_at_one_site=False,
                 node_bytes_per_s=min(
-                    links.nic_bytes_per_s, links.inter_bytes_per_s * self._node_size
+                    links.nic_bytes_per_s, links.inter_bytes_per_s * self.node_size
                 ),
                 latency_s=links.inter_latency_s,
                 bus_bytes_per_s=links.bus_bytes_per_s,
@@ -629,7 +630,7 @@ class ClusterSpec:
         shares_sites = (
             self.base.links.n_sites > 1 and bool(self.sites) and len(occupied_sites) < workers
         )
-        shares_nodes = self._ranks_per_worker(workers) < self._node_size
+        shares_nodes = self._ranks_per_worker(workers) < self.node_size
         uses_device_speeds = (
             self.flops_per_gradient or len({worker.flops_per_s for worker in hardware_kinds}) > 1
         )
