@@ -21,7 +21,7 @@ def nodes(count: int, model: str, gigabits: float) -> dict:
 
 
 def sites(count: int, spread: float) -> dict:
-    """Return sites around a backbone, whose bandwidths have ``spread`` as their log-normal sigma."""
+    """Return sites around a backbone, whose bandwidths have the log-normal sigma ``spread``."""
     rng = np.random.default_rng(0)
     graph = nx.Graph()
     graph.add_node("backbone", workers=0)

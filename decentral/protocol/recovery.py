@@ -47,7 +47,8 @@ class StateDownloads:
         """
         if not self._state_bytes:
             return int(candidates[0])
-        ongoing = self._assigned[self._assigned[:, 2] > now_ns]
+        # A new download replaces the worker's earlier one, which a crash has ended.
+        ongoing = self._assigned[(self._assigned[:, 2] > now_ns) & (self._assigned[:, 1] != worker)]
         sources = np.append(candidates, ongoing[:, 0])
         workers = np.append(np.full(len(candidates), worker), ongoing[:, 1])
         table = self.links(sources, workers)

@@ -261,3 +261,13 @@ def test_the_tables_name_the_placement_and_the_division():
     setting = f"links.placement = {json.dumps(report.prices['1f1b'].placement)}"
     assert mentions(" ".join(report.table().split()), setting)
     assert mentions(" ".join(report.table(why=True).split()), "5, 5, 6 and 4")
+
+
+@pytest.mark.parametrize("method", ["gpipe", "1f1b"])
+def test_one_long_update_gives_the_price_of_a_run_with_many(method):
+    price = cost.price({"kind": method, "accumulate": 32}, chain(CHAIN))
+    environment = price.environment
+    trace = price.protocol.timeline(environment, dc.StopAtGradients(10 * 32), 0)
+    assert price.step_s == pytest.approx(4 * trace.horizon_s / (10 * 32), rel=0.005)
+    batch_bytes = np.sum(environment.costs.activation_bytes)
+    assert price.sent_bytes == pytest.approx(batch_bytes, rel=0.005)

@@ -30,6 +30,8 @@ def test_a_download_avoids_a_source_only_while_it_is_busy():
     sources = np.array([1, 0])
     assert [downloads.assign_source(sources, worker, 0) for worker in (2, 3, 4)] == [0, 1, 0]
     assert downloads.assign_source(sources, 5, 10**10) == 0
+    # A worker that crashes and returns at once does not compete with its own earlier download.
+    assert downloads.assign_source(sources, 5, 10**10 + 1) == 0
 
 
 @pytest.mark.slow

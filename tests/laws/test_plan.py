@@ -1,0 +1,146 @@
+"""More hardware never lengthens a plan, and a plan is as good as the choices of a user."""
+
+import math
+
+import networkx as nx
+import pytest
+
+from decentral import cost
+from decentral.cost.planning import Forecast
+from tests.helpers.laws import Draw
+
+pytestmark = pytest.mark.slow
+
+PLANNED = {"sgd", "acco", "diloco"}
+H100, A100 = "H100-SXM5-80GB", "A100-SXM4-80GB"
+PRICES = {"device_hour": 2.5, "traffic_gb": 0.01}
+
+
+def forecast_on(cluster: dict, method: str) -> Forecast | None:
+    """Return a method's plan, or None if the model does not fit into memory."""
+    print(method, cluster)  # pytest shows this if the test fails.
+    name = "all_reduce" if method == "sgd" else method
+    forecast = cost.plan({"cluster": cluster}, algorithms=[name]).forecasts.get(name)
+    return forecast if forecast and forecast.price.environment.worker_step.memory.fits else None
+
+
+def hours_on(cluster: dict, method: str) -> float:
+    forecast = forecast_on(cluster, method)
+    return forecast.hours.max() if forecast else math.inf
+
+
+def nodes(count: int, model: str, gigabits: float, **settings) -> dict:
+    links = {"kind": "nodes", "node_size": 8, "nic_bytes_per_s": gigabits * 1.25e8}
+    cluster = {"model": model, "hardware": {"device": H100}, "devices": 8 * count, "links": links}
+    return cluster | settings
+
+
+def draw_sites(draw: Draw, count: int, **settings) -> dict:
+    """Return the first sites of a random sequence of unequal ones around a backbone."""
+    graph = nx.Graph()
+    graph.add_node("backbone", workers=0)
+    for site in map("site {}".format, range(count)):
+        graph.add_node(site, device=draw.choice(site, [H100, H100, A100]), devices_per_worker=8)
+        rate = 10 ** draw.uniform(f"rate of {site}", 8.3, 10)
+        graph.add_edge("backbone", site, latency_s=0.01, bandwidth_bytes_per_s=rate)
+    return {"file": graph, "model": draw.choice("model", ["1b", "7b"]), **settings}
+
+
+@pytest.mark.law(PLANNED, count=2)
+def test_one_more_node_never_lengthens_a_plan(draw):
+    count = draw.choice("nodes", [6, 10, 12, 16, 30])
+    settings = draw.choice("model", ["7b", "llama3_70b"]), draw.choice("rate", [5, 25, 100])
+    before, after = (hours_on(nodes(each, *settings), draw.method) for each in (count, count + 1))
+    assert after <= 1.05 * before
+
+
+@pytest.mark.law(PLANNED, count=2, kept=[("diloco", 0)])
+def test_more_sites_and_better_links_never_lengthen_a_plan(draw):
+    count = draw.choice("sites", [3, 8, 12, 16])
+    before = hours_on(draw_sites(draw, count), draw.method)
+    assert before < math.inf
+    more = draw_sites(draw, count + draw.choice("further sites", [1, 2, 15]))
+    for better in (more, draw_sites(draw, count, bandwidth_factor=1.25)):
+        assert hours_on(better, draw.method) <= 1.05 * before
+
+
+@pytest.mark.law(PLANNED, count=2)
+def test_no_batch_beats_the_plan_or_ties_with_it_at_a_lower_price(draw):
+    count = draw.choice("nodes", [3, 5, 8])
+    cluster = nodes(count, "7b", draw.choice("rate", [10, 25, 100]), prices=PRICES)
+    planned = forecast_on(cluster, draw.method)
+    for batch in (2, 8, 32):
+        fixed = forecast_on(cluster | {"global_batch": 8 * count * batch}, draw.method)
+        assert planned.hours.max() <= 1.05 * fixed.hours.max()
+        if fixed.hours.max() <= planned.hours.max():
+            assert planned.money["price"].max() <= 1.25 * fixed.money["price"].max()
+
+
+@pytest.mark.law({"dpsgd", "sgp", "local_sgd", "diloco"}, count=4, kept=[("dpsgd", 0)])
+def test_a_balanced_row_keeps_the_steps_per_round(draw):
+    steps = 1 if draw.method in ("dpsgd", "sgp") else draw.choice("steps", [2, 4, 12, 50])
+    table = {"kind": draw.method} | ({"local_steps": steps} if steps > 1 else {})
+    speeds = [1.0, draw.uniform("speed", 0.3, 0.7)]
+    spec = {"cluster": nodes(2, "1b", 5, workers=2, speeds=speeds), "algorithm": [table]}
+    for row in cost.compare_methods(spec).prices.values():
+        assert 1 / row.exchanges <= 1.01 * min(1.1 * steps, steps + 1)
+
+
+def test_a_node_idles_if_the_workers_cannot_share_it():
+    plan = cost.plan({"cluster": nodes(13, "llama3_70b", 25)}, algorithms=["diloco"])
+    assert "12 of 13, as 2 workers" in plan.table()
+    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == ["node 12"]
+
+
+def test_diloco_finds_its_best_number_of_replicas_among_many_nodes_or_equal_sites():
+    assert hours_on(nodes(31, "7b", 25), "diloco") < 48
+    graph = nx.star_graph(["backbone", *map("site {}".format, range(18))])
+    graph.nodes["backbone"]["workers"] = 0
+    nx.set_edge_attributes(graph, 1.25e9, "bandwidth_bytes_per_s")
+    hardware = {"device": H100, "devices_per_worker": 8}
+    assert hours_on({"file": graph, "model": "7b", "hardware": hardware}, "diloco") < 93
+
+
+def test_the_search_of_batches_crosses_a_plateau():
+    plan = cost.plan({"cluster": nodes(8, "7b", 25)}, algorithms=["all_reduce"])
+    assert plan.on_all_sites["all_reduce"].hours.max() < 112
+
+
+@pytest.mark.parametrize("prices", [{}, {"prices": PRICES}])
+@pytest.mark.parametrize(("gigabits", "devices"), [(10, 32), (15.6, 32), (25, 64)])
+def test_a_second_site_is_rented_only_if_it_saves_time(gigabits, devices, prices):
+    link = {"latency_s": 0.03, "bandwidth_bytes_per_s": gigabits * 1.25e8}
+    cluster = {"file": nx.Graph([("east", "west", link)]), "hardware": {"device": H100}}
+    cluster |= {"devices": 64, "model": "7b", "tokens": 150e9, **prices}
+    assert forecast_on(cluster, "sgd").price.performance.devices == devices
+
+
+@pytest.mark.parametrize(("method", "rate", "used"), [("sgd", 1e7, 1), ("diloco", 1.25e9, 8)])
+def test_of_equal_sites_a_plan_rents_the_cheapest(method, rate, used):
+    graph = nx.Graph()
+    graph.add_node("backbone", workers=0)
+    for site in range(14):
+        graph.add_node(f"site {site}", device_hour=20 - site)
+        graph.add_edge("backbone", f"site {site}", bandwidth_bytes_per_s=rate)
+    hardware = {"device": H100, "devices_per_worker": 8}
+    forecast = forecast_on({"file": graph, "model": "7b", "hardware": hardware}, method)
+    assert forecast.price.performance.money_per_hour == 8 * sum(range(7, 7 + used))
+
+
+def test_the_price_of_a_tie_includes_the_traffic():
+    """Two pairs of sites are about equally fast. One has cheaper GPUs, but charges for traffic."""
+    graph = nx.Graph()
+    graph.add_edge("a", "b", bandwidth_bytes_per_s=5e10)
+    graph.add_edge("b", "c", bandwidth_bytes_per_s=1e6)
+    graph.add_edge("c", "d", bandwidth_bytes_per_s=4e10)
+
+    def idle_sites(traffic_gb):
+        for site in "ab":
+            graph.nodes[site].update(device_hour=2.0, traffic_gb=traffic_gb)
+        cluster = {"file": graph, "hardware": {"device": H100}, "devices": 32, "model": "1b"}
+        cluster["prices"] = {"device_hour": 2.5, "traffic_gb": 0.0}
+        plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
+        return plan.data()["algorithms"]["all_reduce"]["idle_sites"]
+
+    assert idle_sites(0.0) == ["c", "d"]
+    assert idle_sites(0.01) == ["a", "b"]
