@@ -120,7 +120,7 @@ def test_of_equal_sites_a_plan_rents_the_cheapest(method, rate, used):
     graph = nx.Graph()
     graph.add_node("backbone", workers=0)
     for site in range(14):
-        graph.add_node(f"site {site}", device_hour=20 - site)
+        graph.add_node(f"site {site}", prices={"device_hour": 20 - site})
         graph.add_edge("backbone", f"site {site}", bandwidth_bytes_per_s=rate)
     hardware = {"device": H100, "devices_per_worker": 8}
     forecast = forecast_on({"file": graph, "model": "7b", "hardware": hardware}, method)
@@ -136,7 +136,7 @@ def test_the_price_of_a_tie_includes_the_traffic():
 
     def idle_sites(traffic_gb):
         for site in "ab":
-            graph.nodes[site].update(device_hour=2.0, traffic_gb=traffic_gb)
+            graph.nodes[site].update(prices={"device_hour": 2.0, "traffic_gb": traffic_gb})
         cluster = {"file": graph, "hardware": {"device": H100}, "devices": 32, "model": "1b"}
         cluster["prices"] = {"device_hour": 2.5, "traffic_gb": 0.0}
         plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
