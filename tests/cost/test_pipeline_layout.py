@@ -172,12 +172,13 @@ def test_reordered_workers_keep_the_devices_the_speeds_and_the_prices_of_their_s
     sites = cluster["file"].nodes
     sites["Madrid"].update(device="A100-SXM4-80GB", speed=0.5)
     for number, name in enumerate(CHAIN, 1):
-        sites[name]["device_hour"] = number
+        sites[name]["prices"] = {"device_hour": number}
     price = cost.price("1f1b", cluster)
     placed = cost.price("1f1b", cluster | {"links": {"placement": list(price.placement)}})
     assert placed.placement is None
     assert placed.step_s == price.step_s
     ours, expected = price.environment.cluster, placed.environment.cluster
+    assert sorted(ours.prices.device_hour) == [1, 2, 3, 4]
     assert (ours.hardware, ours.prices.device_hour) == (
         expected.hardware,
         expected.prices.device_hour,
