@@ -2,16 +2,19 @@
 
     python -m validation.readme_controls [PART ...]
 
-The parts are demo, protocols, throughput and optical. Each takes at most ten CPU minutes.
+The parts are demo, agreement, protocols, throughput and optical. Each takes at most ten CPU minutes.
 """
 
 import sys
 import tempfile
 
+import networkx as nx
+import numpy as np
+
 import decentral
 from decentral import cost
 from decentral._internal.config.overrides import read_tables
-from paper_figures.methods.latency import ERROR, SGD, Point, rows_at
+from paper_figures.methods.latency import ERROR, SEEDS, SGD, Point, Settings, compare_at, rows_at
 
 
 def print_errors(point, methods, search):
@@ -39,6 +42,69 @@ def demo():
     print_demo("algorithm.dadao.L_factor=1.0", "algorithm.dadao.mu_factor=1.0")
 
 
+def seconds_to_agree(graph, method, protocol=None, *, start=None, left=0.01, stop=20.0, **cluster):
+    """Return when the share ``left`` of the spread remains. By default, two halves disagree."""
+    n = len(graph)
+    initial = np.where(np.arange(n) < n / 2, 1.0, -1.0)[:, None] if start is None else start
+    problem = decentral.problem.quadratic(n=n, d=initial.shape[1])
+    options = {"cluster": decentral.Cluster(0.1, **cluster), "initial": initial, "seeds": 3}
+    record = decentral.Record(count=300, spacing="log", evaluate=False)
+    while stop < 10_000:
+        try:
+            run = decentral.simulate(
+                problem, graph, method, protocol, record=record, stop=stop, **options
+            )
+        except decentral.Diverged:
+            break
+        spread = np.sqrt(run.metrics["consensus_distance"].mean(axis=0))
+        if spread[-1] <= left * spread[0]:
+            return run.metrics["time_s"][0][spread > left * spread[0]].max()
+        stop *= 4
+    return np.inf
+
+
+def agreement():
+    """Attack the claim that gossip agrees in a time of order n², and A2CiD2 in one of order n."""
+    rng = np.random.default_rng(0)
+    gossip, a2cid2 = decentral.Gossip(0.0), decentral.A2CiD2(0.0)
+
+    def linked(graph, latency_s=0.03, sigma=0.0):
+        for link in graph.edges.values():
+            link["latency_s"] = latency_s * rng.lognormal(0, sigma)
+        return graph
+
+    def ring(n, **links):
+        return linked(nx.cycle_graph(n), **links)
+
+    def report(title, methods, arguments_of):
+        sizes = (16, 32, 64, 128)
+        cases = [arguments_of(n) for n in sizes]
+        for method in methods:
+            times_s = [seconds_to_agree(**{"method": method} | case) for case in cases]
+            slope = np.polyfit(np.log(sizes), np.log(times_s), 1)[0]
+            name = type(method).__name__
+            print(f"{title}, {name}: {np.round(times_s, 1)} s, slope {slope:.2f}", flush=True)
+
+    def with_long_steps(n, protocol):
+        method = decentral.Gossip(0.0, alpha=1 / (1 + np.sin(2 * np.pi / n)))
+        return {"graph": ring(n), "method": method, "protocol": protocol}
+
+    def random_start(n, left):
+        return {"graph": ring(n), "start": rng.normal(size=(n, 200)), "left": left}
+
+    both = gossip, a2cid2
+    report("random start", both, lambda n: random_start(n, 0.01))
+    report("random start, 30% left", both, lambda n: random_start(n, 0.3))
+    report("three neighbors", both, lambda n: {"graph": linked(nx.random_regular_graph(3, n, 1))})
+    in_rounds = decentral.Rounds(mixing="matchings")
+    report("long steps in rounds", [gossip], lambda n: with_long_steps(n, in_rounds))
+    report("long steps", [gossip], lambda n: with_long_steps(n, decentral.Poisson()))
+    report("unequal latencies", both, lambda n: {"graph": ring(n, sigma=1.0)})
+    report("300 ms", both, lambda n: {"graph": ring(n, latency_s=0.3)})
+    report("unequal speeds", both, lambda n: {"graph": ring(n), "speed_sigma": 0.5})
+    report("rendezvous", both, lambda n: {"graph": ring(n), "protocol": decentral.Rendezvous()})
+
+
 def protocols():
     """Give A2CiD2 other protocols, and replace R-FAST by tracking on the events of gossip."""
     a2cid2 = decentral.A2CiD2(SGD, rescale="realized_rate")
@@ -47,10 +113,13 @@ def protocols():
     print_errors(Point("iid", 10 / 3), blocking, grid)
     print_errors(Point("iid", 1 / 30, 0.3), {"Poisson": (a2cid2, decentral.Poisson())}, grid)
     # With four exchanges per gradient, A2CiD2 sends as many bytes as R-FAST.
-    frequent = {"four exchanges": (a2cid2, decentral.Poisson(exchanges_per_time_unit=4.0))}
-    grid = {"learning_rate": [0.25, 0.5, 1.0], "momentum_time_factor": [1.0, 2.8, 8.0, 22.0]}
-    for partition in ("iid", "label"):
-        print_errors(Point(partition, 10 / 3), frequent, grid)
+    optimizer = Settings(0.066, 0.93).optimizer
+    constants = {"eta": 0.011, "alpha": 0.75, "alpha_tilde": 13.0, "rescale": "realized_rate"}
+    frequent = (
+        decentral.A2CiD2(optimizer, **constants),
+        decentral.Poisson(exchanges_per_time_unit=4.0),
+    )
+    print(compare_at(Point("iid", 10 / 3), [frequent], seeds=SEEDS).table([ERROR, "bytes"]))
     pairwise = {"pairwise tracking": (decentral.GradientTracking(SGD), decentral.Poisson())}
     for partition in ("iid", "label"):
         print_errors(Point(partition, 1), pairwise, {"auto": True})
@@ -84,7 +153,7 @@ def optical():
 
 
 if __name__ == "__main__":
-    parts = (demo, protocols, throughput, optical)
+    parts = (demo, agreement, protocols, throughput, optical)
     controls = {control.__name__: control for control in parts}
     for name in sys.argv[1:] or controls:
         controls[name]()

@@ -350,9 +350,8 @@ def _size(mean: float, half_width: float | None) -> float:
 
 def _with_decimals(mean: float, half_width: float | None, notation: str, decimals: int) -> str:
     text = f"{mean:z.{decimals}{notation}}"  # The flag "z" prints -0 as 0.
-    if half_width is None:
-        return text
-    return f"{text} ± {half_width:.{1 if notation == 'e' else decimals}{notation}}"
+    width_text = f"{half_width or 0:.{1 if notation == 'e' else decimals}{notation}}"
+    return f"{text} ± {width_text}" if float(width_text) else text
 
 
 def _supported_digits(mean: float, half_width: float | None, notation: str, decimals: int) -> str:
@@ -369,7 +368,7 @@ def _supported_digits(mean: float, half_width: float | None, notation: str, deci
         decimals = min(decimals, max(supported, 0))
     elif mean == 0 and notation == "e":
         return "0"
-    return _with_decimals(mean, half_width or None, notation, decimals)
+    return _with_decimals(mean, half_width, notation, decimals)
 
 
 def _useful_decimals(mean: float, half_width: float | None) -> int:

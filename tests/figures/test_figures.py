@@ -485,7 +485,7 @@ def test_the_gallery_quotes_the_recorded_measurements():
             )
 
 
-def test_the_figure_on_latency_shows_what_the_readme_says():
+def test_the_figure_on_latency_shows_what_the_guide_says():
     script = import_script(*find_scripts("latency"))
     panels = script.draw().axes
     latency, bandwidth, by_label = (

@@ -38,7 +38,12 @@ def printed(key: str, *values, format: str = "text") -> str:
             [(12.34, 1.2), "not reached"],
             ["time to target (s)", "12.3 ± 1.2", "not reached"],
         ),
-        ("gradients", [(12_800, 0), (9, 0)], ["gradients", "12800 ± 0", "9 ± 0"]),
+        ("gradients", [(12_800, 0), (9, 0)], ["gradients", "12800", "9"]),
+        (
+            "loss",
+            [(0.5, 0.0), (0.25, 0.012), (0.75, 1e-9)],
+            ["loss", "0.50000", "0.25000 ± 0.01200", "0.75000"],
+        ),
         ("loss", [(0.4207, 0.0069), (2.5, 0.31)], ["loss", "0.4207 ± 0.0069", "2.5000 ± 0.3100"]),
         (
             "loss",
@@ -46,7 +51,7 @@ def printed(key: str, *values, format: str = "text") -> str:
             ["loss", "5.000e-01 ± 1.0e-02", "1.500e-09 ± 2.0e-10"],
         ),
         ("loss", [1234.5678, 0.0123], ["loss", "1234.5678", "0.0123"]),
-        ("loss", [(4.0, 1e-16), float("nan"), float("inf")], ["loss", "4 ± 0", "nan", "inf"]),
+        ("loss", [(4.0, 1e-16), float("nan"), float("inf")], ["loss", "4", "nan", "inf"]),
         ("loss", [(-1e-9, 0.25)], ["loss", "0.000 ± 0.250"]),
         ("my_score", [None], ["my score", "-"]),
     ],
