@@ -76,8 +76,7 @@ def agreement():
     def ring(n, **links):
         return linked(nx.cycle_graph(n), **links)
 
-    def report(title, methods, arguments_of):
-        sizes = (16, 32, 64, 128)
+    def report(title, methods, arguments_of, sizes=(16, 32, 64, 128)):
         cases = [arguments_of(n) for n in sizes]
         for method in methods:
             times_s = [seconds_to_agree(**{"method": method} | case) for case in cases]
@@ -102,7 +101,8 @@ def agreement():
     report("unequal latencies", both, lambda n: {"graph": ring(n, sigma=1.0)})
     report("300 ms", both, lambda n: {"graph": ring(n, latency_s=0.3)})
     report("unequal speeds", both, lambda n: {"graph": ring(n), "speed_sigma": 0.5})
-    report("rendezvous", both, lambda n: {"graph": ring(n), "protocol": decentral.Rendezvous()})
+    matched = decentral.Rendezvous()
+    report("matchmaker", both, lambda n: {"graph": ring(n), "protocol": matched}, (8, 16, 32))
 
 
 def protocols():

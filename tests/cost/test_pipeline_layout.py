@@ -272,3 +272,10 @@ def test_one_long_update_gives_the_price_of_a_run_with_many(method):
     assert price.step_s == pytest.approx(4 * trace.horizon_s / (10 * 32), rel=0.005)
     batch_bytes = np.sum(environment.costs.activation_bytes)
     assert price.sent_bytes == pytest.approx(batch_bytes, rel=0.005)
+
+
+def test_random_compute_times_are_averaged_over_many_updates():
+    cluster = NODE | {"compute": {"kind": "exponential"}}
+    method = {"kind": "1f1b", "accumulate": 32}
+    steps_s = [cost.price(method, cluster, seed=seed).step_s for seed in range(6)]
+    assert np.ptp(steps_s) < 0.1 * np.mean(steps_s)

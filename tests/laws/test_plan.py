@@ -89,7 +89,41 @@ def test_a_balanced_row_keeps_the_steps_per_round(draw):
 def test_a_node_idles_if_the_workers_cannot_share_it():
     plan = cost.plan({"cluster": nodes(13, "llama3_70b", 25)}, algorithms=["diloco"])
     assert "12 of 13, as 2 workers" in plan.table()
-    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == ["node 12"]
+    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == ["site 12"]
+
+
+@pytest.mark.parametrize(
+    "flaw",
+    [
+        {"faults": {"down": [[4, 0.0, 1e7]]}},
+        {"speeds": [1, 1, 1, 1, 0.2]},
+        {"slow_workers": 1, "slow_factor": 5.0},
+    ],
+)
+def test_a_plan_leaves_a_bad_node_idle(flaw):
+    healthy = hours_on(nodes(4, "7b", 400, workers=4), "diloco")
+    assert hours_on(nodes(5, "7b", 400, **flaw), "diloco") <= 1.03 * healthy
+
+
+def test_slow_nodes_stay_slow_in_a_part_of_the_cluster():
+    two = hours_on(nodes(2, "7b", 400), "diloco")
+    assert hours_on(nodes(5, "7b", 400, speeds=[1, 1, 0.1, 0.1, 0.1]), "diloco") > 0.8 * two
+
+
+def test_a_fixed_number_of_workers_is_not_regrouped():
+    forecast = forecast_on(nodes(4, "7b", 2, workers=4, batch=8), "sgd")
+    assert forecast.price.performance.devices == 8 * forecast.price.workers
+    assert forecast.price.performance.batch == 8
+
+
+def test_beyond_forty_nodes_a_plan_still_finds_a_regular_size():
+    assert hours_on(nodes(59, "llama3_70b", 25), "diloco") < 1800
+
+
+def test_a_long_period_gains_at_most_one_step_by_balancing():
+    cluster = nodes(2, "1b", 5, workers=2, speeds=[1.0, 0.0096])
+    spec = {"cluster": cluster, "algorithm": [{"kind": "diloco", "local_steps": 50}]}
+    assert list(cost.compare_methods(spec).prices) == ["diloco"]
 
 
 def test_diloco_finds_its_best_number_of_replicas_among_many_nodes_or_equal_sites():
