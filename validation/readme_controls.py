@@ -2,7 +2,7 @@
 
     python -m validation.readme_controls [PART ...]
 
-The parts are demo, agreement, protocols, throughput and optical. Each takes at most ten CPU minutes.
+The parts are demo, agreement, protocols, throughput and optical. Each takes up to ten CPU minutes.
 """
 
 import sys

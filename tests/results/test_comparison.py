@@ -96,8 +96,8 @@ def test_exact_latex_output(tmp_path):
     assert compare([path], "latex").splitlines()[2:] == [
         r"algorithm & loss & gradients \\",
         r"\midrule",
-        r"plain\_sgd & $26.0 \pm 20.5$ & $9 \pm 0$ \\",
-        r"A2CiD2 & $\mathbf{25.0 \pm 20.5}$ & $9 \pm 0$ \\",
+        r"plain\_sgd & $26.0 \pm 20.5$ & $9$ \\",
+        r"A2CiD2 & $\mathbf{25.0 \pm 20.5}$ & $9$ \\",
         r"\bottomrule",
         r"\end{tabular}",
         "% mean ± 95% confidence interval over 4 seeds, on the same events",
@@ -327,7 +327,7 @@ def test_columns_in_the_order_asked_for_under_the_names_given(tmp_path):
     names = {"a": "Gossip & SGD", "loss": "Loss", "algorithm": "Method"}
     lines = runs.table(["my_score", "seconds", "loss"], names, "latex").splitlines()
     assert lines[2] == r"Method & my score & simulated time (s) & Loss \\"
-    assert lines[4] == r"Gossip \& SGD & $1 \pm 0$ & $4 \pm 0$ & $\mathbf{15.0 \pm 20.5}$ \\"
+    assert lines[4] == r"Gossip \& SGD & $1$ & $4$ & $\mathbf{15.0 \pm 20.5}$ \\"
     (row, _) = json.loads(runs.table("time_s", format="json"))
     assert row == {"algorithm": "a", "time_s": {"mean": 4.0, "half_width": 0.0}}
     with raises_invalid("columns", "'loss'", "time_s"):
