@@ -95,7 +95,8 @@ def test_stages_add_up_to_the_model():
         cost.model_from("mixtral_8x7b"),
         workload_of(problem.transformer(1, batch_size=2)),
     ):
-        shares, parameters, output_bytes = zip(*model.stages(3), strict=True)
+        shares, parameters, output_bytes, layers = zip(*model.stages(3), strict=True)
+        assert sum(layers) == model.stages(1)[0].layers
         assert (sum(shares), sum(parameters)) == pytest.approx((1, model.parameters))
         assert output_bytes[0] > output_bytes[-1] == 0
         assert model.projection is not None
