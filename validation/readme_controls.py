@@ -2,7 +2,8 @@
 
     python -m validation.readme_controls [PART ...]
 
-The parts are demo, agreement, protocols, throughput and optical. Each takes up to ten CPU minutes.
+The parts are demo, agreement, protocols, reversals, throughput and optical.
+Each takes up to ten CPU minutes.
 """
 
 import sys
@@ -14,7 +15,17 @@ import numpy as np
 import decentral
 from decentral import cost
 from decentral._internal.config.overrides import read_tables
-from paper_figures.methods.latency import ERROR, SEEDS, SGD, Point, Settings, compare_at, rows_at
+from paper_figures.methods.latency import (
+    ERROR,
+    SEEDS,
+    SGD,
+    DiLoCoSettings,
+    DirectedSettings,
+    Point,
+    Settings,
+    compare_at,
+    rows_at,
+)
 
 
 def print_errors(point, methods, search):
@@ -88,6 +99,11 @@ def agreement():
         method = decentral.Gossip(0.0, alpha=1 / (1 + np.sin(2 * np.pi / n)))
         return {"graph": ring(n), "method": method, "protocol": protocol}
 
+    def narrow_ring(n):
+        graph = ring(n)
+        nx.set_edge_attributes(graph, 160.0, "bandwidth_bytes_per_s")
+        return graph
+
     def random_start(n, left):
         return {"graph": ring(n), "start": rng.normal(size=(n, 200)), "left": left}
 
@@ -101,6 +117,9 @@ def agreement():
     report("unequal latencies", both, lambda n: {"graph": ring(n, sigma=1.0)})
     report("300 ms", both, lambda n: {"graph": ring(n, latency_s=0.3)})
     report("unequal speeds", both, lambda n: {"graph": ring(n), "speed_sigma": 0.5})
+    report("narrow links", both, lambda n: {"graph": narrow_ring(n)})
+    report("lost messages", both, lambda n: {"graph": ring(n), "faults": {"loss": 0.1}})
+    report("large rings", [a2cid2], lambda n: {"graph": ring(n), "stop": n / 2}, (256, 512, 1024))
     matched = decentral.Rendezvous()
     report("matchmaker", both, lambda n: {"graph": ring(n), "protocol": matched}, (8, 16, 32))
 
@@ -112,17 +131,35 @@ def protocols():
     grid = {"learning_rate": [0.1, 0.3, 0.9, 2.7], "momentum_time_factor": [1.0, 2.0, 4.0]}
     print_errors(Point("iid", 10 / 3), blocking, grid)
     print_errors(Point("iid", 1 / 30, 0.3), {"Poisson": (a2cid2, decentral.Poisson())}, grid)
-    # With four exchanges per gradient, A2CiD2 sends as many bytes as R-FAST.
-    optimizer = Settings(0.066, 0.93).optimizer
-    constants = {"eta": 0.011, "alpha": 0.75, "alpha_tilde": 13.0, "rescale": "realized_rate"}
-    frequent = (
-        decentral.A2CiD2(optimizer, **constants),
-        decentral.Poisson(exchanges_per_time_unit=4.0),
-    )
-    print(compare_at(Point("iid", 10 / 3), [frequent], seeds=SEEDS).table([ERROR, "bytes"]))
     pairwise = {"pairwise tracking": (decentral.GradientTracking(SGD), decentral.Poisson())}
     for partition in ("iid", "label"):
         print_errors(Point(partition, 1), pairwise, {"auto": True})
+
+
+def reversals():
+    """Repeat the small changes that reverse the rankings of the guide's study, without a search."""
+
+    def print_comparison(point, methods):
+        table = compare_at(point, methods, seeds=SEEDS).table([ERROR, "bytes"])
+        print(point, table, sep="\n", flush=True)
+
+    at_89_ms, at_266_ms = Point("iid", 10 / 3), Point("iid", 10)
+    # With four exchanges per gradient, A2CiD2 sends as many bytes as R-FAST.
+    frequent = decentral.Poisson(exchanges_per_time_unit=4.0)
+    constants = {"eta": 0.011, "alpha": 0.75, "alpha_tilde": 13.0, "rescale": "realized_rate"}
+    tuned = decentral.A2CiD2(Settings(0.066, 0.93).optimizer, **constants)
+    published = decentral.A2CiD2(Settings(0.707, 0.0).optimizer, rescale="realized_rate")
+    one_way = (np.eye(32) + np.roll(np.eye(32), 1, axis=1)) / 2
+    directed = {"directed DGD": decentral.DGD(Settings(0.35, 0.8).optimizer, mixing=one_way)}
+    print_comparison(at_89_ms, {"tuned A2CiD2": (tuned, frequent)} | directed)
+    print_comparison(at_266_ms, {"A2CiD2": (published, frequent)} | directed)
+
+    narrow = Point("iid", 10, transfer_s=0.3)
+    rivals = {
+        "directed R-FAST": DirectedSettings(0.35, 0.964, 0.287, 0.031, 0.139),
+        "DiLoCo": DiLoCoSettings(1.41, 0.0, 1.4, 0.7, 3.5, rescale="none", clip=1.2),
+    }
+    print_comparison(narrow, {name: entry.method_at(narrow) for name, entry in rivals.items()})
 
 
 def print_prices(spec, algorithms, *overrides):
@@ -153,7 +190,7 @@ def optical():
 
 
 if __name__ == "__main__":
-    parts = (demo, agreement, protocols, throughput, optical)
+    parts = (demo, agreement, protocols, reversals, throughput, optical)
     controls = {control.__name__: control for control in parts}
     for name in sys.argv[1:] or controls:
         controls[name]()

@@ -119,7 +119,7 @@ def format_interval(mean: float, half_width: float | None = None) -> str:
 
     Args:
         mean: The mean, or any other number.
-        half_width: Half the width of the interval. None or NaN means that it is unknown.
+        half_width: Half the width of the interval. None, NaN and 0 are not printed.
     """
     if half_width is not None and 0 < half_width < 1e-6 * abs(mean) < math.inf:
         # The rule below would print every digit of the mean.
@@ -149,7 +149,7 @@ def format_interval(mean: float, half_width: float | None = None) -> str:
         text = f"{mean:.{max(0, 3 - _exponent(mean, digits=4))}f}"
     else:
         text = f"{mean:.3e}"
-    return f"{text} ± 0" if half_width == 0 else text
+    return text
 
 
 def _exponent(value: float, digits: int) -> int:

@@ -1,16 +1,20 @@
 """The time until the workers of a ring agree, which `python agreement.py` draws in a minute."""
 
 import functools
+import warnings
 
 import matplotlib.pyplot as plt
 import networkx as nx
 import numpy as np
 
 import decentral
+from decentral.errors import DivergenceWarning
 from decentral.plotting import STYLE, colors
 
 EXPERIMENTS = ()  # `decentral figures` needs no stored runs for this script.
 WORKERS, LATENCIES_MS = (8, 16, 32, 64, 128), (3, 10, 30, 100, 300)
+CLUSTER = decentral.Cluster(0.1)  # A gradient takes 100 ms.
+RECORD = decentral.Record(count=300, spacing="log", evaluate=False)
 METHODS = {  # With a learning rate of 0, the workers only average. Nothing is tuned.
     "Gossip": decentral.Gossip(0.0),
     "A2CiD2, our steps for delays": decentral.A2CiD2(0.0),
@@ -24,18 +28,13 @@ def seconds_to_agree(name, n, latency_ms, stop=20.0):
     """Start half the workers at 1 and half at -1, and return when 1% of their spread is left."""
     graph = nx.cycle_graph(n)  # Put your own graph of n workers here.
     nx.set_edge_attributes(graph, latency_ms / 1000, "latency_s")
+    problem = decentral.problem.quadratic(n=n, d=1)
+    halves = np.where(np.arange(n) < n / 2, 1.0, -1.0)[:, None]
+    options = {"cluster": CLUSTER, "record": RECORD, "initial": halves, "stop": stop, "seeds": 3}
     try:
-        metrics = decentral.simulate(
-            decentral.problem.quadratic(n=n, d=1),
-            graph,
-            METHODS[name],
-            cluster=decentral.Cluster(0.1),  # A gradient takes 100 ms.
-            initial=np.where(np.arange(n) < n / 2, 1.0, -1.0)[:, None],
-            record=decentral.Record(count=300, spacing="log", evaluate=False),
-            stop=stop,
-            seeds=3,
-        ).metrics
-    except decentral.Diverged:
+        with warnings.catch_warnings(action="error", category=DivergenceWarning):
+            metrics = decentral.simulate(problem, graph, METHODS[name], **options).metrics
+    except (decentral.Diverged, DivergenceWarning):
         return np.inf
     spread = np.sqrt(metrics["consensus_distance"].mean(axis=0))
     if spread[-1] > 0.01:  # A longer run either agrees or diverges.
@@ -59,9 +58,8 @@ def draw(runs=None):
     left.plot([], "x", color=colors(["A2CiD2"])["A2CiD2"], label="diverges")
     left.set(xlabel="workers (30 ms per link)", ylabel="seconds until the workers agree")
     right.set(xlabel="ms per link (32 workers)")
-    figure.legend(
-        *left.get_legend_handles_labels(), loc="outside upper center", ncols=3, fontsize=9
-    )
+    handles, labels = left.get_legend_handles_labels()
+    figure.legend(handles, labels, loc="outside upper center", ncols=3, fontsize=9)
     return figure
 
 
@@ -77,4 +75,5 @@ def claims(runs):
 
 
 if __name__ == "__main__":
+    print("Simulating for about a minute. The figure will be saved as agreement.png.")
     draw().savefig("agreement.png", dpi=200)

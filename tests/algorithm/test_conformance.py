@@ -15,8 +15,8 @@ MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
 @pytest.mark.slow
-@pytest.mark.sample("async_local_sgd")
-@pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
+@pytest.mark.sample("async_local_sgd", "fedavg")
+@pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco", "fedavg"])
 def test_built_in_algorithms_pass_the_checks(kind):
     check_algorithm(golden.ALGORITHMS[kind])
 

@@ -174,7 +174,7 @@ def test_time_to_target_from_below_invalid_input_and_summary():
         (9.9996, None, "10.00"),
         (1.5e-5, None, "1.500e-05"),
         (12800, None, "12800"),
-        (12800, 0.0, "12800 ± 0"),
+        (12800, 0.0, "12800"),
         (NAN, None, "nan"),
         (INF, NAN, "inf"),
     ],

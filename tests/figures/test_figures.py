@@ -2,6 +2,7 @@
 the table of claims.
 """
 
+import functools
 import json
 import re
 import sys
@@ -483,6 +484,22 @@ def test_the_gallery_quotes_the_recorded_measurements():
             assert pytest.approx(float(number), abs=last_digit / 2) in measurements, (
                 f"{script}: {text}"
             )
+
+
+@pytest.mark.slow
+def test_a_ring_agrees_as_the_readme_says():
+    script = import_script(*find_scripts("agreement"))
+    gossip, ours, paper, all_reduce = (
+        functools.partial(script.seconds_to_agree, name) for name in script.METHODS
+    )
+    # Each link averages five times per second, and the slowest wave starts with 90% of the spread.
+    decay_per_s = 5 / 2 * (2 - 2 * np.cos(2 * np.pi / 32))
+    assert gossip(32, 3) == pytest.approx(np.log(0.9 / 0.01) / decay_per_s, rel=0.05)
+    assert gossip(32, 30) / gossip(16, 30) == pytest.approx(4, rel=0.1)
+    assert ours(32, 30) / ours(16, 30) == pytest.approx(2, rel=0.1)
+    # After one gradient, the sum travels halfway around the ring and back.
+    assert all_reduce(32, 30) == pytest.approx(0.1 + 32 * 0.03, rel=0.05)
+    assert paper(32, 100) == np.inf
 
 
 def test_the_figure_on_latency_shows_what_the_guide_says():
