@@ -157,7 +157,7 @@ def test_leaving_a_site_out_does_not_remove_the_outages_of_the_others():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("0", "1", "2", "3")
+@pytest.mark.sample("0", "1", "2", "3", "12")
 @pytest.mark.parametrize("seed", range(16))
 def test_offering_another_site_never_makes_a_plan_slower(seed):
     generator = np.random.default_rng(seed)
