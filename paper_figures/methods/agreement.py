@@ -26,10 +26,11 @@ METHODS = {  # With a learning rate of 0, the workers only average. Nothing is t
 @functools.cache
 def seconds_to_agree(name, n, latency_ms, stop=20.0):
     """Start half the workers at 1 and half at -1, and return when 1% of their spread is left."""
-    graph = nx.cycle_graph(n)  # Put your own graph of n workers here.
-    nx.set_edge_attributes(graph, latency_ms / 1000, "latency_s")
-    problem = decentral.problem.quadratic(n=n, d=1)
-    halves = np.where(np.arange(n) < n / 2, 1.0, -1.0)[:, None]
+    graph = nx.cycle_graph(n)  # Put your own graph here. Its edges may have their own latency_s.
+    for link in graph.edges.values():
+        link.setdefault("latency_s", latency_ms / 1000)
+    problem = decentral.problem.quadratic(n=len(graph), d=1)
+    halves = np.where(np.arange(len(graph)) < len(graph) / 2, 1.0, -1.0)[:, None]
     options = {"cluster": CLUSTER, "record": RECORD, "initial": halves, "stop": stop, "seeds": 3}
     try:
         with warnings.catch_warnings(action="error", category=DivergenceWarning):

@@ -15,10 +15,16 @@ MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
 @pytest.mark.slow
-@pytest.mark.sample("async_local_sgd", "fedavg")
-@pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco", "fedavg"])
+@pytest.mark.sample("async_local_sgd")
+@pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
 def test_built_in_algorithms_pass_the_checks(kind):
     check_algorithm(golden.ALGORITHMS[kind])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients", [None, 2])
+def test_fedavg_is_checked_with_a_server_that_waits_for_its_clients(clients):
+    check_algorithm(decentral.FedAvg(0.05, clients=clients))
 
 
 @pytest.mark.slow

@@ -487,7 +487,7 @@ def test_the_gallery_quotes_the_recorded_measurements():
 
 
 @pytest.mark.slow
-def test_a_ring_agrees_as_the_readme_says():
+def test_a_ring_agrees_as_the_readme_says(monkeypatch):
     script = import_script(*find_scripts("agreement"))
     gossip, ours, paper, all_reduce = (
         functools.partial(script.seconds_to_agree, name) for name in script.METHODS
@@ -500,6 +500,12 @@ def test_a_ring_agrees_as_the_readme_says():
     # After one gradient, the sum travels halfway around the ring and back.
     assert all_reduce(32, 30) == pytest.approx(0.1 + 32 * 0.03, rel=0.05)
     assert paper(32, 100) == np.inf
+
+    monkeypatch.setattr(script, "WORKERS", (32,))
+    monkeypatch.setattr(script, "LATENCIES_MS", (30, 100))
+    crosses = [line for line in script.draw().axes[1].lines if line.get_marker() == "x"]
+    marked = [np.isfinite(line.get_ydata()).tolist() for line in crosses]
+    assert marked == [[False, False], [False, False], [False, True], [False, False]]
 
 
 def test_the_figure_on_latency_shows_what_the_guide_says():

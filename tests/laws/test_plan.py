@@ -86,10 +86,13 @@ def test_a_balanced_row_keeps_the_steps_per_round(draw):
         assert 1 / row.exchanges <= 1.01 * min(1.1 * steps, steps + 1)
 
 
-def test_a_node_idles_if_the_workers_cannot_share_it():
-    plan = cost.plan({"cluster": nodes(13, "llama3_70b", 25)}, algorithms=["diloco"])
+@pytest.mark.parametrize(("speeds", "idle"), [([1], "site 12"), ([1, 0.1] + [1] * 11, "site 1")])
+def test_the_slowest_node_idles_if_the_workers_cannot_share_all(speeds, idle):
+    cluster = nodes(13, "llama3_70b", 25, speeds=speeds)
+    plan = cost.plan({"cluster": cluster}, algorithms=["diloco", "all_reduce"])
     assert "12 of 13, as 2 workers" in plan.table()
-    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == ["site 12"]
+    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == [idle]
+    assert "11 of 13" in plan.table()  # All-reduce gains less than 3% from a further node.
 
 
 @pytest.mark.parametrize(
@@ -105,9 +108,26 @@ def test_a_plan_leaves_a_bad_node_idle(flaw):
     assert hours_on(nodes(5, "7b", 400, **flaw), "diloco") <= 1.03 * healthy
 
 
-def test_slow_nodes_stay_slow_in_a_part_of_the_cluster():
+@pytest.mark.parametrize("speeds", [[1, 1, 0.1, 0.1], [0.1, 1, 0.1, 1, 0.1]])
+def test_slow_nodes_stay_slow_in_larger_workers_and_in_parts_of_the_cluster(speeds):
     two = hours_on(nodes(2, "7b", 400), "diloco")
-    assert hours_on(nodes(5, "7b", 400, speeds=[1, 1, 0.1, 0.1, 0.1]), "diloco") > 0.8 * two
+    assert 0.8 < hours_on(nodes(len(speeds), "7b", 400, speeds=speeds), "diloco") / two < 1.03
+
+
+def test_the_nodes_of_a_merged_worker_wait_for_the_slowest_one():
+    def price_with(*last_speeds):
+        cluster = nodes(12, "llama3_70b", 400, speeds=[1] * 9 + list(last_speeds))
+        return cost.compare_methods({"cluster": cluster}, algorithms=["gossip"]).prices["gossip"]
+
+    healthy, one_slow, three_slow = price_with(1), price_with(1, 1, 0.5), price_with(0.5, 0.5, 0.5)
+    assert healthy.workers == 4
+    rate = one_slow.performance.tokens_per_s
+    assert rate == pytest.approx(three_slow.performance.tokens_per_s)
+    assert rate == pytest.approx(3.5 / 4 * healthy.performance.tokens_per_s, rel=0.02)
+    assert one_slow.performance.mfu == pytest.approx(three_slow.performance.mfu)
+    # Two of twelve nodes wait for half of the time.
+    waiting = one_slow.performance.overhead - three_slow.performance.overhead
+    assert waiting == pytest.approx((1 - three_slow.performance.overhead) / 12, rel=0.02)
 
 
 def test_a_fixed_number_of_workers_is_not_regrouped():
