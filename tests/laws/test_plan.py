@@ -3,8 +3,10 @@
 import math
 
 import networkx as nx
+import numpy as np
 import pytest
 
+import decentral
 from decentral import cost
 from decentral.cost.planning import Forecast
 from tests.helpers.laws import Draw
@@ -128,6 +130,37 @@ def test_the_nodes_of_a_merged_worker_wait_for_the_slowest_one():
     # Two of twelve nodes wait for half of the time.
     waiting = one_slow.performance.overhead - three_slow.performance.overhead
     assert waiting == pytest.approx((1 - three_slow.performance.overhead) / 12, rel=0.02)
+
+
+@pytest.mark.parametrize(("method", "speeds"), [("gossip", [2, 1.5]), ("acco", [2, 2, 1.5])])
+def test_merged_nodes_cost_as_much_as_the_same_workers_given_by_hand(method, speeds):
+    def price_with(**settings):
+        cluster = nodes(6, "llama3_70b", 5, **settings)
+        return cost.compare_methods({"cluster": cluster}, algorithms=[method]).prices[method]
+
+    merged = price_with(speeds=np.repeat(speeds, 6 // len(speeds)).tolist())
+    by_hand = price_with(speeds=speeds, workers=len(speeds))
+    assert merged.performance.tokens_per_s == pytest.approx(by_hand.performance.tokens_per_s)
+    assert merged.performance.mfu == pytest.approx(by_hand.performance.mfu)
+
+
+def test_a_plan_draws_the_speed_of_each_node_once():
+    drawn = decentral.Cluster(speed_sigma=0.5).speed_of(7, seed=0).tolist()
+    listed = hours_on(nodes(7, "llama3_70b", 100, speeds=drawn), "diloco")
+    assert hours_on(nodes(7, "llama3_70b", 100, speed_sigma=0.5), "diloco") == pytest.approx(listed)
+
+
+def test_lost_messages_do_not_keep_a_slow_node_in_a_plan():
+    cluster = nodes(7, "llama3_70b", 100, speeds=[1, 0.1, 1, 1, 1, 1, 1], faults={"loss": 0.001})
+    plan = cost.plan({"cluster": cluster}, algorithms=["diloco"])
+    assert plan.data()["algorithms"]["diloco"]["idle_sites"] == ["site 1"]
+
+
+def test_an_outage_stays_with_its_node_if_the_speeds_differ():
+    faults = {"down": [[4, 0.0, 1e7]]}
+    cluster = nodes(5, "7b", 400, speeds=[0.5, 1, 1, 1, 1], faults=faults)
+    plan = cost.plan({"cluster": cluster}, algorithms=["diloco"])
+    assert "site 4" in plan.data()["algorithms"]["diloco"]["idle_sites"]
 
 
 def test_a_fixed_number_of_workers_is_not_regrouped():
