@@ -3,7 +3,7 @@
     python -m validation.readme_controls [PART ...]
 
 The parts are demo, agreement, protocols, reversals, throughput and optical.
-Each takes up to ten CPU minutes.
+Each takes up to fifteen CPU minutes.
 """
 
 import sys
