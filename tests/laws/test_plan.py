@@ -162,6 +162,11 @@ def test_an_outage_stays_with_its_node_if_the_speeds_differ():
     assert hours_on(cluster, "diloco") > 0.8 * hours_on(nodes(2, "7b", 400), "diloco")
 
 
+def test_a_part_that_needs_a_larger_batch_is_still_found():
+    hours = [hours_on(nodes(count, "3b", 200, tokens=15e9), "diloco") for count in (30, 31)]
+    assert hours[1] <= 1.03 * hours[0]
+
+
 def test_a_fixed_number_of_workers_is_not_regrouped():
     forecast = forecast_on(nodes(4, "7b", 2, workers=4, batch=8), "sgd")
     assert forecast.price.performance.devices == 8 * forecast.price.workers
