@@ -144,6 +144,16 @@ def test_merged_nodes_cost_as_much_as_the_same_workers_given_by_hand(method, spe
     assert merged.performance.mfu == pytest.approx(by_hand.performance.mfu)
 
 
+def test_every_speed_counts_if_the_last_node_is_not_full():
+    def tokens_per_s(*speeds):
+        cluster = nodes(3, "7b", 400, devices=20, speeds=list(speeds))
+        report = cost.compare_methods({"cluster": cluster}, algorithms=["all_reduce"])
+        return report.prices["all_reduce"].performance.tokens_per_s
+
+    assert tokens_per_s(1, 0.2, 1) == pytest.approx(tokens_per_s(0.2, 1, 1))
+    assert tokens_per_s(1, 0.2, 1) == pytest.approx(0.2 * tokens_per_s(1), rel=0.1)
+
+
 def test_a_plan_draws_the_speed_of_each_node_once():
     drawn = decentral.Cluster(speed_sigma=0.5).speed_of(7, seed=0).tolist()
     listed = hours_on(nodes(7, "llama3_70b", 100, speeds=drawn), "diloco")
