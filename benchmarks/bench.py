@@ -2,13 +2,19 @@
 ratios as one table.
 
     python benchmarks/bench.py [--quick] [--only NAME] [--json FILE] [--cores N]
-    [--baseline CHECKOUT]
+    [--baseline CHECKOUT] [--family NAME ...] [--peers PYTHON]
 
 The two sides of a ratio are timed alternately, and the best time of each is used. Seeds are fixed,
 and the script checks the event counts and that both sides reach the same final state. By default
 the process is pinned to one core, so that both sides have the same hardware even on a busy machine.
 ``--cores 0`` disables the pinning. The exit status is 1 if a check fails or, without ``--quick``,
 if a required ratio is missed.
+
+``--only families`` times every family of methods through Python and through ``decentral run``, on a
+small input and on one that is ten times as large. Each total is one measurement of a new process.
+The time per additional gradient is the difference between warm repeats of the two inputs in Python.
+``--only other_commands`` times the remaining commands, and ``--only peers`` compares FedAvg with
+FedJAX and pfl.
 """
 
 from __future__ import annotations
@@ -18,6 +24,7 @@ import importlib
 import json
 import os
 import platform
+import shutil
 import sys
 import time
 from dataclasses import asdict
@@ -30,9 +37,7 @@ MEASUREMENTS = {
     "gossip": "speed.executors",
     "timelines": "speed.events",
     "edge_clocks": "speed.events",
-    "realistic_links": "speed.whole_runs",
     "contention": "speed.events",
-    "running": "speed.executors",
     "wide": "speed.whole_runs",
     "narrow_matrix": "speed.whole_runs",
     "own_graph": "speed.whole_runs",
@@ -41,14 +46,15 @@ MEASUREMENTS = {
     "changing_graphs": "speed.growth",
     "edited_method": "speed.comparisons",
     "small_scripts": "speed.commands",
-    "real_jobs": "speed.plain_loops",
     "on_a_cluster": "speed.plain_loops",
     "pytorch": "speed.plain_loops",
-    "networks": "speed.neural",
     "learned": "speed.optimizers",
     "pipelines": "speed.neural",
     "optical_features": "speed.optical",
-    "another_latency": "speed.plain_loops",  # It comes last, because it moves JAX's cache.
+    "another_latency": "speed.plain_loops",  # It comes late, because it moves JAX's cache.
+    "peers": "speed.peers",
+    "other_commands": "speed.families",
+    "families": "speed.families",  # It comes last, because it ends with the worst rows.
 }
 """The module that defines each measurement, as a function of the same name."""
 
@@ -76,7 +82,26 @@ def parse_arguments() -> argparse.Namespace:
         metavar="CHECKOUT",
         help="also time whole commands against another checkout",
     )
-    return parser.parse_args()
+    parser.add_argument(
+        "--family",
+        nargs="+",
+        default=(),
+        metavar="NAME",
+        help="time only these families of methods, such as gossip or fedavg",
+    )
+    parser.add_argument(
+        "--peers",
+        default=sys.executable,
+        type=shutil.which,
+        metavar="PYTHON",
+        help="the interpreter that has FedJAX and pfl (default: this one)",
+    )
+    options = parser.parse_args()
+    if options.peers is None:
+        parser.error("--peers must name a Python interpreter")
+    if options.family and options.only is None:
+        options.only = "families"
+    return options
 
 
 def limit_cores(cores: int) -> None:
@@ -114,10 +139,11 @@ def main() -> int:
 
     start_s = time.perf_counter()
     table = Table()
+    settings = {"families": [options.family], "peers": [options.peers]}
     for name, module in MEASUREMENTS.items():
         if options.only in (None, name):
             measure = getattr(importlib.import_module(module), name)
-            measure(table, options.quick)
+            measure(table, options.quick, *settings.get(name, ()))
     if options.baseline:
         from speed.commands import against_baseline
 

@@ -134,7 +134,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         run = simulation()
         plan, moved = run.executor.plan, _moved_bytes(run)
         if attempt == 0:
-            compiled = _memory(wave_loops(run.layout.program), run)
+            compiled = _memory(wave_loops(run.layout.program, run.executor.is_serial), run)
         if profile and attempt == rounds - 1:
             with jax.profiler.trace(profile):
                 result = run_to_end(run)

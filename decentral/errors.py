@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import difflib
+import errno
 import functools
 import inspect
 import math
@@ -222,6 +223,18 @@ def described(error: BaseException) -> str:
     return f"{message} ({frames[-1].filename}, line {frames[-1].lineno})"
 
 
+_PASSING_FAULTS = ("ENOSPC", "EDQUOT", "EFBIG", "EIO", "ESTALE", "EMFILE", "ENFILE")
+
+
+def is_passing_fault(error: BaseException | None) -> bool:
+    """Return whether the machine has caused an error, as a full disk does, and not the run."""
+    while error is not None:
+        if isinstance(error, OSError) and errno.errorcode.get(error.errno or 0) in _PASSING_FAULTS:
+            return True
+        error = error.__cause__ or error.__context__
+    return False
+
+
 _KEY_OF_PROBLEM = re.compile(r"(?:(?:algorithm .+?|seed \d+): |.*?: (?=[^:]*: got ))?(.+?): ")
 
 
@@ -382,6 +395,7 @@ class GridEdgeWarning(RunWarning):
 WARNING_KINDS: dict[str, type[UserWarning]] = {
     "divergence": DivergenceWarning,
     "grid_edge": GridEdgeWarning,
+    "restart": RestartWarning,
     "run": RunWarning,
 }
 """The names under which a manifest stores the classes of warnings.
@@ -468,7 +482,10 @@ _ELSEWHERE = {
     ),
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?(adam|avg.?m|opt)": "FedAdam and FedAvgM are settings of the algorithm FedAvg",
-    "participants": "To sample clients, use FedAvg(clients=k)",
+    "participants": (
+        "To sample clients, use FedAvg(clients=k). A method of your own, such as SCAFFOLD, derives "
+        "from QuorumAlgorithm and runs with Federated(concurrency=k, quorum=k)"
+    ),
     "ringmaster": "Ringmaster ASGD is the algorithm SGD() with the protocol Server(max_delay=R)",
     "rennala": "Rennala SGD is the algorithm SGD() with the protocol Server(batch=B)",
     "fragile": "Fragile SGD is the algorithm SGD() with the protocol SpanningTree(batch=S)",

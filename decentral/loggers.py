@@ -33,8 +33,8 @@ import numpy as np
 
 from decentral._internal import files, ranks, untrusted
 from decentral.errors import InvalidInput, MissingExtra, check_choice, warn
-from decentral.results.folder import LOGS, claim, no_link
 from decentral.results.result import Evaluation
+from decentral.storage.folder import LOGS, claim, no_link
 
 __all__ = ["CSVLogger", "Logger", "TensorBoardLogger", "WandbLogger", "from_name"]
 

@@ -87,6 +87,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="",
         help="methods for tests/laws, separated by commas, or 'all'; the default is a sample",
     )
+    parser.addoption("--serial", action="store_true", help="give the laws' runs a serial plan")
     parser.addoption(
         "--recorded-dir",
         type=Path,

@@ -1,19 +1,14 @@
-"""Hand-written baselines for the benchmarks: a jitted ``lax.scan`` for PETRA, a learned
-optimizer, and A2CiD2.
+"""Hand-written baselines for the benchmarks: a jitted ``lax.scan`` for PETRA, and a learned
+optimizer.
 """
 
 from __future__ import annotations
 
-import heapq
-import itertools
-import math
-import random
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from decentral._internal.random_keys import Draw
@@ -190,79 +185,3 @@ def learned_optimizer(meta: Any, step_multiplier: float) -> optax.GradientTransf
         return step, (count + 1, m, v, factors)
 
     return optax.GradientTransformation(init, update)
-
-
-def a2cid2_event_loop(
-    curvatures: np.ndarray,
-    centers: np.ndarray,
-    compute_s: list[float],
-    latency_s: list[float],
-    stop_s: float,
-) -> int:
-    """Run A2CiD2 for quadratics on a ring with ``heapq`` and NumPy, and return the
-    number of gradients.
-
-    The loop models neither bandwidth nor losses. Its step sizes are fixed, because they do not
-    affect its speed.
-
-    Args:
-        curvatures: The curvature of each worker's objective, shape ``(n,)``.
-        centers: The minimizer of each worker's objective, shape ``(n, d)``.
-        compute_s: The time of a gradient on each worker.
-        latency_s: The latency between each worker and the next one on the ring.
-        stop_s: The end of the run in simulated seconds.
-    """
-    learning_rate = 0.01
-    mixing_rate_per_s = 0.01
-    gossip_weight = 0.25
-    ticks_per_s = 0.5
-    n = len(centers)
-    params = np.zeros_like(centers)
-    momentum = np.zeros_like(centers)
-    mixed_at_s = [0.0] * n
-    rng = random.Random(0)
-    serials = itertools.count()
-    events = []
-
-    def mix(worker: int, now_s: float) -> None:
-        weight = -math.expm1(-2 * mixing_rate_per_s * (now_s - mixed_at_s[worker])) / 2
-        shift = weight * (momentum[worker] - params[worker])
-        params[worker] += shift
-        momentum[worker] -= shift
-        mixed_at_s[worker] = now_s
-
-    def start_gradient(worker: int, now_s: float) -> None:
-        update = learning_rate * curvatures[worker] * (params[worker] - centers[worker])
-        heapq.heappush(
-            events, (now_s + compute_s[worker], next(serials), "gradient", worker, update)
-        )
-
-    def schedule_tick(worker: int, now_s: float) -> None:
-        heapq.heappush(
-            events, (now_s + rng.expovariate(ticks_per_s), next(serials), "tick", worker, None)
-        )
-
-    for worker in range(n):
-        start_gradient(worker, 0.0)
-        schedule_tick(worker, 0.0)
-    gradients = 0
-    while events[0][0] <= stop_s:
-        now_s, _, kind, worker, update = heapq.heappop(events)
-        mix(worker, now_s)
-        if kind == "gradient":
-            params[worker] -= update
-            momentum[worker] -= update
-            gradients += 1
-            start_gradient(worker, now_s)
-        elif kind == "arrival":
-            params[worker] -= gossip_weight * update
-            momentum[worker] -= update
-        else:
-            partner = (worker + 1) % n
-            mix(partner, now_s)
-            difference = params[worker] - params[partner]
-            arrival_s = now_s + latency_s[worker]
-            heapq.heappush(events, (arrival_s, next(serials), "arrival", worker, difference))
-            heapq.heappush(events, (arrival_s, next(serials), "arrival", partner, -difference))
-            schedule_tick(worker, now_s)
-    return gradients

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from speed.measuring import best_times
+from speed.measuring import best_times, children_cpu_s
 from speed.table import Table
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -183,7 +183,7 @@ def _cpu_s(command: Command, checkout: Path, cache: Path, *, is_cold: bool) -> f
     if is_cold:
         shutil.rmtree(cache, ignore_errors=True)
     variables = os.environ | {"PYTHONPATH": str(checkout), "XDG_CACHE_HOME": str(cache)}
-    before = os.times()
+    before_s = children_cpu_s()
     subprocess.run(
         [sys.executable, *command.arguments],
         cwd=cache.parent,
@@ -191,7 +191,4 @@ def _cpu_s(command: Command, checkout: Path, cache: Path, *, is_cold: bool) -> f
         capture_output=True,
         check=True,
     )
-    after = os.times()
-    return (
-        after.children_user + after.children_system - before.children_user - before.children_system
-    )
+    return children_cpu_s() - before_s

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -14,16 +12,14 @@ from decentral.problem import Quadratic
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from speed.measuring import Stopwatch, Timer, best_times, check_same_state
-from speed.numpy_loops import numpy_a2cid2, numpy_rendezvous
+from speed.numpy_loops import numpy_a2cid2
 from speed.table import Table
 from speed.workloads import (
     DIMENSION,
     LEARNING_RATE,
-    PROTOCOLS,
     SAMPLES,
     SGD,
     Replay,
-    Timeline,
     logistic,
     poisson_trace,
 )
@@ -88,7 +84,8 @@ def _measure_ring(table: Table, n: int, time_s: float, rounds: int) -> Replay:
     if n == 64:
         table.add("n=64: compile time of the run and its evaluation", batched.compile_s, "s")
         simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
-        compilations = wave_loops(simulation.layout.program).run_waves._cache_size()
+        loops = wave_loops(simulation.layout.program, simulation.executor.is_serial)
+        compilations = loops.run_waves._cache_size()
         table.add(
             "n=64: compilations of the batched loop in all of these runs",
             compilations,
@@ -149,62 +146,3 @@ def gossip(table: Table, quick: bool) -> None:
     )
     table.add("numpy.copyto of 100 MB, read + written", copy_bytes_per_s / 1e9, "GB/s")
     table.add("gossip / copyto", gossip_bytes_per_s / copy_bytes_per_s, "x", at_least=0.5)
-
-
-def running(table: Table, quick: bool) -> None:
-    """Compare the batched executor on each protocol's trace with Poisson clocks
-    and a NumPy loop.
-    """
-    n = 64
-    time_s = 128.0 if quick else 512.0
-    table.section(
-        f"Protocols on a ring of {n}, logistic regression, about {n * time_s:,.0f} gradients"
-    )
-    problem, features, labels = logistic(n)
-    replays = {}
-    for name in PROTOCOLS:
-        timeline = Timeline(name, n)
-        trace = timeline.checked_trace(time_s)
-        replays[name] = Replay(trace, problem, timeline.algorithm, timeline.environment)
-
-    paired = "rendezvous, paired"
-    rendezvous = replays[paired]
-    loop = Stopwatch(
-        numpy_rendezvous, rendezvous.trace, features, labels, rendezvous.result.algorithm
-    )
-    generate = Stopwatch(lambda: Timeline(paired, n).trace(time_s))
-    best_s = best_times({**replays, "loop": loop, "generate": generate}, 2 if quick else 5)
-    final_x = np.asarray(rendezvous.result.final.x)
-    check_same_state(f"gossip, {paired}", final_x[:, None], loop.result[:, None], 1e-4)
-
-    _add_protocol_rates(table, replays, best_s)
-    events = len(rendezvous.trace)
-    table.add(
-        f"{paired}: plain NumPy loop over the same {events:,} events",
-        events / best_s["loop"],
-        "events/s",
-    )
-    table.add(
-        f"{paired}: speedup of the batched executor over NumPy",
-        best_s["loop"] / best_s[paired],
-        "x",
-    )
-    ratio = best_s["loop"] / (best_s["generate"] + best_s[paired])
-    table.add(f"{paired}: speedup over NumPy, including our trace generation", ratio, "x")
-
-
-def _add_protocol_rates(
-    table: Table, replays: Mapping[str, Replay], best_s: Mapping[str, float]
-) -> None:
-    gradients_per_s = {
-        name: int(replay.trace.gradients_of_events.sum()) / best_s[name]
-        for name, replay in replays.items()
-    }
-    for name, replay in replays.items():
-        table.add(f"{name}: batched executor", len(replay.trace) / best_s[name], "events/s")
-        table.add(f"{name}: batched executor", gradients_per_s[name], "gradients/s")
-        if name != "poisson":
-            ratio = gradients_per_s[name] / gradients_per_s["poisson"]
-            table.add(f"{name}: gradients/s / those of Poisson clocks", ratio, "x")
-        for bank, slots in replay.result.info["slots_in_flight"].items():
-            table.add(f"{name}: buffer slots for {bank}s in flight", slots, "slots")

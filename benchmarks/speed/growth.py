@@ -17,7 +17,8 @@ from speed.measuring import best_times, in_new_process, peak_memory_bytes
 from speed.table import Table
 
 
-def _unequal(graph: nx.Graph) -> nx.Graph:
+def unequal(graph: nx.Graph) -> nx.Graph:
+    """Give a graph random links and speeds."""
     rng = np.random.default_rng(0)
     for edge in graph.edges.values():
         edge["latency_s"] = 0.02 * rng.uniform(0.5, 1.5)
@@ -53,7 +54,7 @@ def _cpu_s_per_gradient(*arguments, stop: float, record: dict) -> float:
 def many_exchanges(table: Table, quick: bool) -> None:
     """Check that more exchanges do not multiply the work on gradients."""
     table.section("A2CiD2 with an MLP and batches of 512 on a ring of 16")
-    arguments = _mlp(16, 96, 192, 512), _unequal(nx.cycle_graph(16)), decentral.A2CiD2(0.02)
+    arguments = _mlp(16, 96, 192, 512), unequal(nx.cycle_graph(16)), decentral.A2CiD2(0.02)
     timer = partial(_cpu_s_per_gradient, *arguments, stop=12.0, record={"count": 1, "workers": 0})
     timers = {
         rate: partial(timer, decentral.Poisson(exchanges_per_time_unit=rate)) for rate in (1, 12)
@@ -69,7 +70,7 @@ def _peaks_of_mixing(n: int) -> list[int]:
     peaks = []
     for graph in (nx.cycle_graph(n), nx.complete_graph(n)):
         _cpu_s_per_gradient(
-            problem, _unequal(graph), decentral.DPSGD(0.05), stop=8.0, record={"count": 1}
+            problem, unequal(graph), decentral.DPSGD(0.05), stop=8.0, record={"count": 1}
         )
         peaks.append(peak_memory_bytes())
     return peaks
@@ -80,7 +81,7 @@ def dense_graph(table: Table, quick: bool) -> None:
     table.section("Complete graphs with unequal links")
     ring, complete = in_new_process(_peaks_of_mixing, 16 if quick else 64)
     table.add("peak memory of D-PSGD / that on a ring", complete / ring, "x", at_most=1.4)
-    graph = _unequal(nx.complete_graph(100 if quick else 400))
+    graph = unequal(nx.complete_graph(100 if quick else 400))
     start_s = time.process_time()
     as_cluster(None, decentral.Topology.from_graph(graph))
     table.add(f"reading {len(graph)} workers", time.process_time() - start_s, "CPU s")

@@ -51,6 +51,12 @@ def check_same_state(what: str, ours: np.ndarray, theirs: np.ndarray, tolerance:
         raise SystemExit(f"{what}: final states differ by {error:.2g}, more than {tolerance:g}")
 
 
+def children_cpu_s() -> float:
+    """Return the CPU seconds of all child processes that have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def peak_memory_bytes() -> int:
     """Return the peak resident memory of this process."""
     try:

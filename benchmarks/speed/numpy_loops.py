@@ -1,6 +1,6 @@
-"""Hand-written NumPy loops that train a logistic regression on a trace, one event at a time.
+"""A hand-written NumPy loop that trains a logistic regression on a trace, one event at a time.
 
-They are as fast as plain NumPy allows, so they call no helpers and reuse their buffers. The last
+It is as fast as plain NumPy allows, so it calls no helpers and reuses its buffers. The last
 argument of each NumPy function is its output.
 """
 
@@ -11,7 +11,7 @@ import math
 import numpy as np
 from numpy import add, divide, dot, exp, float32, multiply, subtract
 
-from decentral import A2CiD2, Gossip, Trace
+from decentral import A2CiD2, Trace
 from speed.workloads import L2, LEARNING_RATE
 
 
@@ -78,56 +78,3 @@ def numpy_a2cid2(
             subtract(x_i, gap, x_i)
             add(x_j, gap, x_j)
     return np.stack([np.stack(x), np.stack(x_tilde)], axis=1)
-
-
-def numpy_rendezvous(
-    trace: Trace, features: np.ndarray, labels: np.ndarray, algorithm: Gossip
-) -> np.ndarray:
-    """Run gossip on a rendezvous trace and return the final parameters, shape ``(n, d)``."""
-    n, samples, d = features.shape
-    x = [np.zeros(d, float32) for _ in range(n)]
-    points = {}  # The parameters of the gradients in progress, by slot.
-    gaps = {}  # The corrections of the exchanges in progress, by slot.
-    worker_features = list(features)
-    worker_labels = list(labels)
-    scores = np.empty(samples, float32)
-    gradient = np.empty(d, float32)
-    scratch = np.empty(d, float32)
-    learning_rate = float32(LEARNING_RATE)
-    l2 = float32(L2)
-    one = float32(1)
-    scale = float32(-1 / samples)
-    alpha = float32(algorithm.alpha)
-    op_names = [op.name for op in trace.ops]
-    start = op_names.index("gradient_start")
-    commit = op_names.index("gradient_commit")
-    exchange = op_names.index("exchange_start")
-
-    # The operand j is the peer when an exchange starts, and otherwise a slot.
-    for op, (i, j, slot_i, slot_j) in zip(trace.op.tolist(), trace.operands.tolist(), strict=True):
-        x_i = x[i]
-        if op == start:
-            points[j] = x_i.copy()
-        elif op == commit:
-            point = points.pop(j)
-            labels_i = worker_labels[i]
-            features_i = worker_features[i]
-            dot(features_i, point, scores)
-            multiply(scores, labels_i, scores)
-            exp(scores, scores)
-            add(scores, one, scores)
-            divide(labels_i, scores, scores)
-            multiply(scores, scale, scores)
-            dot(scores, features_i, gradient)
-            multiply(point, l2, scratch)
-            add(gradient, scratch, gradient)
-            multiply(gradient, learning_rate, gradient)
-            subtract(x_i, gradient, x_i)
-        elif op == exchange:
-            gap = x[j] - x_i
-            multiply(gap, alpha, gap)
-            gaps[slot_i] = gap
-            gaps[slot_j] = -gap
-        else:
-            add(x_i, gaps.pop(j), x_i)
-    return np.stack(x)

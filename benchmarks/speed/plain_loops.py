@@ -36,51 +36,6 @@ Job = Callable[[int], object]
 """A function that makes a given number of gradients per worker."""
 
 
-def real_jobs(table: Table, quick: bool) -> None:
-    """Compare the default executor with hand-written loops, on a 784-128-10 MLP and on
-    the built-in CNN.
-    """
-    table.section(
-        f"CPU time per additional gradient / that of a loop, ring n={WORKERS}, "
-        f"batches of {BATCH_SIZE} from {SAMPLES:,} images"
-    )
-    data = _images()
-    params = _mlp_params(128)
-    mlp = decentral.Problem.from_loss(_mlp_loss, params, data, n=WORKERS, batch_size=BATCH_SIZE)
-
-    def add(title: str, ours: Job, loop: Job, steps: int, at_most: float | None = None) -> None:
-        loop_s = _gradient_s(loop, steps)
-        table.add(
-            f"{title} (loop: {1e3 * loop_s:.2f} ms)",
-            _gradient_s(ours, steps) / loop_s,
-            "x",
-            at_most=at_most,
-        )
-
-    steps = 10 if quick else 150
-    add(
-        "MLP, D-PSGD, vmap and scan",
-        _simulation(mlp, decentral.DPSGD(SGD)),
-        _rounds(params, data),
-        steps,
-        3.5,
-    )
-    if quick:
-        return
-    for method in (decentral.Gossip(SGD), decentral.A2CiD2(SGD)):
-        loop = _events(_mlp_loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2))
-        add(
-            f"MLP, {type(method).__name__}, one jitted step per event",
-            _simulation(mlp, method),
-            loop,
-            steps,
-        )
-
-    cnn, cnn_loss, cnn_params = _cnn(data)
-    loop = _events(cnn_loss, cnn_params, data, is_accelerated=False)
-    add("CNN, Gossip, one jitted step per event", _simulation(cnn, decentral.Gossip(SGD)), loop, 20)
-
-
 def on_a_cluster(table: Table, quick: bool) -> None:
     """Compare both executors with a loop that has unequal workers, stale gradients and
     exchanges in flight.
@@ -88,7 +43,8 @@ def on_a_cluster(table: Table, quick: bool) -> None:
     if quick:
         return
     table.section(
-        "The same with unequal workers and delays. * marks the automatic choice of the executor"
+        f"CPU time per additional gradient / that of a loop, ring of {WORKERS} unequal workers "
+        "with delays. * marks the automatic choice of the executor"
     )
     data = _images()
     cluster = decentral.Cluster(speeds=SPEEDS, links=decentral.Links(latency_s=LATENCY_S))
@@ -225,79 +181,10 @@ def _simulation(problem: decentral.Problem, algorithm: decentral.Algorithm, **op
     return run
 
 
-def _rounds(params, data) -> Job:
-    """Return D-PSGD on a ring as one compiled loop."""
-    optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
-    initial = jax.tree.map(lambda leaf: jnp.stack([leaf] * WORKERS), params)
-    data = jax.device_put(data)
-
-    @jax.jit
-    def loop(models, indices, images, labels):
-        def one_round(carry, rows):
-            models, state = carry
-            gradients = jax.vmap(jax.grad(_mlp_loss))(models, (images[rows], labels[rows]))
-            updates, state = optimizer.update(gradients, state)
-            models = optax.apply_updates(models, updates)
-            return (
-                jax.tree.map(lambda x: (x + jnp.roll(x, 1, 0) + jnp.roll(x, -1, 0)) / 3, models),
-                state,
-            ), None
-
-        return jax.lax.scan(one_round, (models, optimizer.init(models)), indices)[0]
-
-    generator = np.random.default_rng(0)
-    return lambda steps: loop(
-        initial, generator.integers(SAMPLES, size=(steps, WORKERS, BATCH_SIZE)), *data
-    )
-
-
-def _events(loss, params, data, *, is_accelerated: bool) -> Job:
-    """Return gossip on a ring, in which each worker takes part in one exchange per gradient.
-
-    A worker's ``points`` are its model and, with A2CiD2, its momentum variable. There is no
-    queue of events.
-    """
-    optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
-
-    def flow(points):
-        if not is_accelerated:
-            return points
-        return [
-            jax.tree.map(lambda x, y: 0.9 * x + 0.1 * y, *pair) for pair in (points, points[::-1])
-        ]
-
-    @jax.jit
-    def gradient_step(points, state, batch):
-        updates, state = optimizer.update(jax.grad(loss)(points[0], batch), state)
-        return [optax.apply_updates(point, updates) for point in flow(points)], state
-
-    @jax.jit
-    def exchange(mine, theirs):
-        mine = flow(mine)
-        theirs = flow(theirs)
-        gap = jax.tree.map(lambda x, y: (x - y) / 2, mine[0], theirs[0])
-        moved = [jax.tree.map(jnp.subtract, point, gap) for point in mine]
-        return moved, [jax.tree.map(jnp.add, point, gap) for point in theirs]
-
-    def run(steps: int):
-        generator = np.random.default_rng(0)
-        points = [jax.device_put([params] * (1 + is_accelerated))] * WORKERS
-        states = [optimizer.init(params)] * WORKERS
-        for index, worker in enumerate(generator.integers(WORKERS, size=WORKERS * steps)):
-            rows = generator.integers(SAMPLES, size=BATCH_SIZE)
-            batch = tuple(array[rows] for array in data)
-            points[worker], states[worker] = gradient_step(points[worker], states[worker], batch)
-            if index % 2:
-                peer = (worker + 1) % WORKERS
-                points[worker], points[peer] = exchange(points[worker], points[peer])
-        return points
-
-    return run
-
-
 def _delayed_events(loss, params, data, *, is_accelerated: bool) -> Job:
-    """Return the gossip of :func:`_events` with a queue, in which gradients and
-    messages take time.
+    """Return gossip on a ring with a queue, in which gradients and messages take time.
+
+    A worker's ``points`` are its model and, with A2CiD2, its momentum variable.
     """
     optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
 

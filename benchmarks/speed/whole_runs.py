@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -12,70 +10,11 @@ import networkx as nx
 import numpy as np
 
 import decentral
-from decentral import Cluster, Faults, Links, Problem, Topology
+from decentral import Cluster, Links, Problem
 from decentral.problem import Quadratic
-from speed.by_hand import a2cid2_event_loop
 from speed.measuring import best_times, in_new_process, peak_memory_bytes
 from speed.table import Table
-from speed.workloads import DIMENSION, SGD, check_poisson_counts
-
-
-def realistic_links(table: Table, quick: bool) -> None:
-    """Compare whole runs of A2CiD2 on slow or lossy links with a hand-written loop that
-    models latencies only.
-    """
-
-    table.section("A2CiD2 on a ring with unequal speeds and latencies, gradients per CPU second")
-    links = partial(Links, latency_s=0.1, latency_sigma=1.0)
-    clusters = {
-        "latency": Cluster(speed_sigma=0.3, links=links()),
-        "bandwidth": Cluster(speed_sigma=0.3, links=links(bandwidth_bytes_per_s=4e3)),
-        "NICs": Cluster(speed_sigma=0.3, links=links(nic_bytes_per_s=4e3)),
-        "1% loss": Cluster(speed_sigma=0.3, links=links(), faults=Faults(loss=0.01)),
-    }
-    algorithm = decentral.A2CiD2({"kind": "sgd", "learning_rate": 0.01})
-    record = decentral.Record(count=10)
-
-    def simulate(problem: Problem, graph: Topology, cluster: Cluster, stop_s: float) -> int:
-        result = decentral.simulate(
-            problem, graph, algorithm, cluster=cluster, stop=stop_s, record=record
-        )
-        return int(result.metrics["gradients"][0, -1])
-
-    def cpu_s_per_gradient(run: Callable[..., int], *arguments) -> float:
-        start_s = time.process_time()
-        gradients = run(*arguments)
-        return (time.process_time() - start_s) / gradients
-
-    sizes = (64,) if quick else (64, 1024)
-    total_gradients = 20_000 if quick else 100_000
-    for n in sizes:
-        stop_s = total_gradients / n
-        rng = np.random.default_rng(0)
-        curvatures = np.linspace(0.1, 1, n)
-        # With mean 0, the run would start at the optimum.
-        centers = rng.normal(1.0, size=(n, DIMENSION))
-        compute_s = rng.lognormal(0.0, 0.3, n).tolist()
-        latency_s = rng.lognormal(math.log(0.1), 1.0, n).tolist()
-        problem = Quadratic.of(curvatures, centers, dtype="float32")
-        graph = decentral.topology.named("ring", n=n)
-        timers = {
-            name: partial(cpu_s_per_gradient, simulate, problem, graph, cluster, stop_s)
-            for name, cluster in clusters.items()
-        }
-        timers["loop"] = partial(
-            cpu_s_per_gradient, a2cid2_event_loop, curvatures, centers, compute_s, latency_s, stop_s
-        )
-        # The first round includes compilation.
-        best_s = best_times(timers, 2 if quick else 3)
-        table.add(f"heapq and NumPy loop, n={n:,}", 1 / best_s["loop"], "gradients/s")
-        for name in clusters:
-            table.add(
-                f"{name}, n={n:,}: speed / that of the loop",
-                best_s["loop"] / best_s[name],
-                "x",
-                at_least=1,
-            )
+from speed.workloads import SGD, check_poisson_counts
 
 
 class _WideRun(NamedTuple):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 from jax.typing import DTypeLike
 
 from decentral._internal.host_memory import total_bytes
@@ -183,12 +183,32 @@ def program_digest(program: ClosedJaxpr) -> str:
     return hashlib.sha256((text + array_digest(list(_constants(program)))).encode()).hexdigest()
 
 
-def _constants(value: Any) -> Iterator[Any]:
+def numbers_digest(programs: Sequence[ClosedJaxpr]) -> str:
+    """Return a hash of the floating-point constants in programs, whatever their operations are.
+
+    Zeros, ones and infinities do not count, because they come and go with the way of computing.
+    """
+    numbers = set()
+    for program in programs:
+        for constant in _constants(program, with_literals=True):
+            dtype = constant.dtype if hasattr(constant, "dtype") else np.result_type(constant)
+            if not jnp.issubdtype(dtype, jnp.floating):
+                continue
+            if np.ndim(constant):
+                numbers.add(array_digest([constant]))
+            elif np.isfinite(number := float(constant)) and abs(number) not in (0, 1):
+                numbers.add(f"{number:.6g}")
+    return hashlib.sha256(repr(sorted(numbers)).encode()).hexdigest()[:16]
+
+
+def _constants(value: Any, with_literals: bool = False) -> Iterator[Any]:
     yield from getattr(value, "consts", ())
     for equation in getattr(value, "eqns", ()):
+        if with_literals:
+            yield from (each.val for each in equation.invars if isinstance(each, Literal))
         for parameter in jax.tree.leaves(equation.params):
             if isinstance(parameter, ClosedJaxpr | Jaxpr):
-                yield from _constants(parameter)
+                yield from _constants(parameter, with_literals)
 
 
 def share_of(weight: jax.Array, total: jax.Array) -> jax.Array:

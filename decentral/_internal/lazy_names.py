@@ -44,7 +44,7 @@ NAMES = {
     "optical.feedback": ("as_feedback",),
     "optical.sketch": ("Sketch",),
     # result.plot()
-    "plotting.metrics": ("plot_metric",),
+    "plotting.metrics": ("curves_figure", "plot_metric"),
     "plotting.pivot": ("pivot_figure",),
     "plotting.report.document": ("report",),
     # Clusters that name devices or a model.

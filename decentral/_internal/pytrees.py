@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, dataclass_transform
 
@@ -15,6 +16,8 @@ from decentral.errors import InvalidInput, checks_keywords
 Class = TypeVar("Class", bound=type)
 
 PyTree = Any
+
+_POSITIONS = (jax.tree_util.SequenceKey, jax.tree_util.FlattenedIndexKey)
 
 
 def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MISSING) -> Any:
@@ -152,6 +155,24 @@ class PerWorker:
 def is_per_worker(node: object) -> bool:
     """Return whether a node of a pytree is a ``PerWorker``."""
     return isinstance(node, PerWorker)
+
+
+def named_leaves(tree: PyTree) -> dict[str, Any]:
+    """Return the leaves in order, by paths such as ``"worker/optimizer/mu"``.
+
+    A path omits positions in tuples and lists, because a stateless step of an optimizer, such as
+    clipping, changes them. Leaves that would share a path get the suffixes ``#1``, ``#2``, etc.
+    """
+    leaves = {}
+    repetitions = Counter()
+    for keys, leaf in jax.tree.leaves_with_path(tree):
+        names = [key for key in keys if not isinstance(key, _POSITIONS)]
+        path = stem = jax.tree_util.keystr(tuple(names), simple=True, separator="/")
+        while path in leaves:
+            repetitions[stem] += 1
+            path = f"{stem}#{repetitions[stem]}"
+        leaves[path] = leaf
+    return leaves
 
 
 def with_own_arrays(tree: PyTree) -> PyTree:

@@ -7,13 +7,17 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from decentral.cli.arguments import Commands, add_command, add_imports, save_requested_figure
 from decentral.errors import Conflict, InvalidInput, quoted, suggest
 
 if TYPE_CHECKING:
+    from decentral.results.comparison import Comparison
     from decentral.trace.trace import Trace
+
+_MOST_LISTED = 12
+"""The most runs of a sweep that an error lists."""
 
 
 def add_commands(commands: Commands) -> None:
@@ -37,11 +41,23 @@ def _add_compare(commands: Commands) -> None:
     parser.add_argument(
         "--against",
         metavar="KEY",
-        help="show one of the columns for each value of a swept key, e.g. topology.n",
+        help=(
+            "show one of the columns for each value of a swept key, e.g. topology.n; or plot "
+            "curves against seconds, or a count such as bytes"
+        ),
     )
     parser.add_argument(
-        "--plot", metavar="FILE", help="draw that column against the swept key (PNG, PDF, SVG)"
+        "--plot",
+        metavar="FILE",
+        help=(
+            "draw the first of the columns (PNG, PDF, SVG), by default against a swept key, or "
+            "against seconds if none varies or --panels is given"
+        ),
     )
+    parser.add_argument(
+        "--panels", metavar="KEY", help="split the plot into a panel per value of a swept key"
+    )
+    _add_where(parser, "keep the results with these values of swept keys, e.g. topology.n=8,16")
     parser.add_argument(
         "--only", metavar="A1,A2", help="select algorithms, in order, e.g. gossip,a2cid2"
     )
@@ -78,6 +94,12 @@ def _add_compare(commands: Commands) -> None:
     add_imports(parser)
 
 
+def _add_where(parser: argparse.ArgumentParser, help: str) -> None:
+    parser.add_argument(
+        "--where", metavar="KEY=VALUE", nargs="+", action="extend", default=[], help=help
+    )
+
+
 def _add_report(commands: Commands) -> None:
     parser = add_command(
         commands,
@@ -100,8 +122,9 @@ def _add_trace(commands: Commands) -> None:
     parser.add_argument(
         "dir",
         metavar="DIR|FILE",
-        help="a run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
+        help="a run or sweep folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
     )
+    _add_where(parser, "select one run of a sweep by its settings, e.g. topology.n=8 lr=0.1")
     parser.add_argument(
         "--only",
         metavar="A1,A2",
@@ -132,8 +155,11 @@ def _add_trace(commands: Commands) -> None:
 
 def compare(options: argparse.Namespace) -> None:
     """Run ``decentral compare``, which prints a table of finished runs."""
-    from decentral.results.comparison import load
+    from decentral.results.comparison import load, with_settings_of_sweep
+    from decentral.results.selection import setting_named, varied_settings
 
+    if options.panels and not options.plot:
+        raise Conflict("--panels", "Panels are parts of a figure. Add --plot FILE.")
     names = {}
     for text in options.names:
         old, equals, new = text.partition("=")
@@ -146,25 +172,51 @@ def compare(options: argparse.Namespace) -> None:
             )
         names[old] = new
     runs = load(*options.dir)
+    has_settings = any(result.settings for result in runs)
+    if options.against or options.plot or options.where:
+        runs = with_settings_of_sweep(runs)
+    runs = runs.where(_parse_where(options.where))
     if options.only:
         runs = runs.only(*options.only.split(","))
     against = options.against
     if options.plot and against is None:
+        keys = [key for result in runs for key in result.settings]
+        if options.where:
+            keys = varied_settings(list(runs))
         # The kind of an algorithm already has its own line in the figure.
-        keys = (key for result in runs for key in result.settings if key != "kind")
-        against = next(keys, None)
-        if against is None:
-            message = "These runs vary no setting. To see their curves, use decentral report."
-            raise Conflict("--plot", message)
+        swept = (key for key in keys if key != "kind")
+        against = next(swept, "seconds") if has_settings and not options.panels else "seconds"
+    has_curves = options.plot and setting_named(list(runs), against) is None
     target = {"target": options.target, "target_metric": options.target_metric}
+    setting = None if has_curves else against
     table = runs.table(
-        options.columns, names, options.format, against=against, hours=options.hours, **target
+        options.columns, names, options.format, against=setting, hours=options.hours, **target
     )
     print(table, end="")
     if options.plot:
-        figure = runs.plot(options.columns, str(against), names=names, **target)
+        metric = options.columns.split(",")[0].strip() if options.columns else None
+        names = _without_columns(names, runs) if has_curves else names
+        figure = runs.plot(metric, against, panels=options.panels, names=names, **target)
         # The standard output holds only the table, which may be redirected to a file.
         print(save_requested_figure("--plot", options.plot, figure), file=sys.stderr)
+
+
+def _without_columns(names: Mapping[str, str], runs: Comparison) -> dict[str, str]:
+    """Keep the new names of results, methods and settings, because curves have no columns."""
+    from decentral.analysis.names import proper_name
+    from decentral.results.table import own_name
+
+    known = {proper_name(key) for run in runs for key in (run.name, own_name(run), *run.settings)}
+    return {old: new for old, new in names.items() if proper_name(old) in known}
+
+
+def _parse_where(texts: list[str]) -> dict[str, Any]:
+    from decentral._internal.config.grid import parse_axes
+
+    try:
+        return parse_axes(texts)
+    except InvalidInput as error:
+        raise error.renamed(error.name.replace("--set", "--where")) from None
 
 
 def report(options: argparse.Namespace) -> None:
@@ -189,7 +241,7 @@ def trace(options: argparse.Namespace) -> None:
     from decentral.analysis.trace_summary import trace_table
 
     # Algorithms that ran on the same events share one stored trace.
-    traces, trace_name_of_algorithm = _load_traces(options.dir)
+    traces, trace_name_of_algorithm = _load_traces(_run_of_sweep(options.dir, options.where))
     if options.only is not None:
         traces = _selected(traces, trace_name_of_algorithm, options.only.split(","))
         # Each selected algorithm now has its own entry, so no notes on sharing are needed.
@@ -231,10 +283,45 @@ def trace(options: argparse.Namespace) -> None:
             print(sharing_notes, end="")
 
 
+def _run_of_sweep(source: str, where: list[str]) -> str:
+    """Return the folder of the one run of a sweep that has some settings, or any other source."""
+    from decentral._internal.config.overrides import algorithm_names
+    from decentral.analysis.names import name_with_settings
+    from decentral.results.comparison import load
+    from decentral.results.sweep import Sweep
+    from decentral.storage.sweep_record import is_sweep
+
+    if not is_sweep(source):
+        if where:
+            raise Conflict("--where", f"{source} is not a sweep folder. Omit this option.")
+        return source
+    kept = load(source).where(_parse_where(where))
+    finished = Sweep.load(source).having("finished")
+    matches = [
+        run
+        for run in finished
+        if all(
+            name_with_settings(name, run.varied_of(name)) in kept
+            for name in algorithm_names(run.tables)
+        )
+    ]
+    if len(matches) != 1:
+        choices = [
+            " ".join(quoted(f"{key}={value}") for key, value in run.varied.items())
+            for run in matches or finished
+        ]
+        if len(choices) > _MOST_LISTED:
+            choices[_MOST_LISTED:] = [f"and {len(choices) - _MOST_LISTED} more"]
+        message = f"{len(matches)} runs of this sweep match. Select one by its settings:"
+        raise Conflict("--where", "\n  ".join([message, *choices]))
+    return str(matches[0].folder)
+
+
 def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:
     """Return the traces of a file or run by name, and the name of each algorithm's trace."""
     from decentral.protocol import Recorded
-    from decentral.results.folder import read_manifest, require_run
+    from decentral.storage.folder import require_run
+    from decentral.storage.manifest import Manifest
     from decentral.trace.torch_profiler import profile_files
     from decentral.trace.trace import Trace
 
@@ -251,7 +338,7 @@ def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:
             "false. Set record.trace = true and run again."
         )
         raise Conflict("DIR", message, str(folder))
-    return traces, read_manifest(folder).get("trace", {})
+    return traces, Manifest.read(folder).trace
 
 
 def _selected(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
 
+from decentral._internal.csv_files import header_words
 from decentral.errors import InvalidInput
 
 FIBER_KM_PER_S = 200_000.0
@@ -32,6 +34,62 @@ _SPELLINGS = {
     "([bB]ytes?|B)(/s|ps)?$": "B/s",
 }
 """The patterns of other ways to write a unit, each with our spelling."""
+_TIME_WORDS = {
+    "s": "s sec secs seconds",
+    "ms": "ms msec millis millisecond milliseconds",
+    "us": "us µs μs usec micros microsecond microseconds",
+    "ns": "ns nsec nanos nanosecond nanoseconds",
+    "min": "min mins minute minutes",
+    "h": "h hr hrs hour hours",
+    "d": "d day days",
+    "km": "km",
+}
+UNIT_OF_WORD = {word: unit for unit, words in _TIME_WORDS.items() for word in words.split()}
+"""The unit of time or length that a word in the name of a column stands for."""
+RATE_IN_NAME = re.compile(
+    r"(?:(?<![A-Za-z])|(?<=[a-z]{2})(?=[A-Z]))"
+    r"(?i:(?:(?P<prefix>[mg]i|[kmgt]|kilo|mega|giga|tera)[ _]?)?(?P<base>bits?|bytes?|b)"
+    r"(?P<per>ps|(?:/|[_ ]per[_ ]|_)(?:second|sec|s)|(?<=bit)|(?<=bits))(?![a-z]))"
+)
+"""Matches the unit in a name such as ``bw_mbps``, ``rate (MB/s)`` or ``bits_per_second``."""
+
+
+def time_units_in(name: str, units: Collection[str] = LATENCY_UNITS) -> set[str]:
+    """Return those of the ``units`` that a name such as ``rtt_ms`` mentions."""
+    return {UNIT_OF_WORD.get(word, "") for word in header_words(name)} & set(units)
+
+
+def bandwidth_units_in(name: str) -> set[str]:
+    """Return the units that a name may state. They are two if it could mean bits or bytes."""
+    match = RATE_IN_NAME.search(name)
+    if match is None:
+        return set()
+    if re.search(r"\d[ _]?$", name[: match.start()]) and not match["prefix"]:  # As in 1e6 bit/s.
+        return set(BANDWIDTH_UNITS)
+    prefix = re.sub("ilo|ega|iga|era", "", (match["prefix"] or "").capitalize()).replace("K", "k")
+    base = match["base"]
+    # The case tells bits from bytes only where the unit does not have one case throughout.
+    is_one_case = match[0].islower() or match[0].isupper()
+    if len(base) > 1:
+        letters = "b" if base.lower().startswith("bit") else "B"
+    elif is_one_case:
+        letters = "b" if match["per"].lower() == "ps" else "bB"
+    else:
+        letters = base
+    return {f"{prefix}{letter}/s" for letter in letters}
+
+
+def is_among(unit: object, stated: set) -> bool:
+    """Return whether a name states a unit. Tools such as iperf write MBytes for MiB."""
+    return unit in stated or str(unit).replace("iB", "B") in stated
+
+
+def names_round_trip(name: str) -> bool | None:
+    """Return whether a latency's name says round trip or one way, or None if it says neither."""
+    words = header_words(name)
+    if words & {"oneway", "owd", "half"} or words >= {"one", "way"} or re.search(r"/ ?2", name):
+        return False
+    return True if words & {"rtt", "roundtrip", "ping"} or words >= {"round", "trip"} else None
 
 
 def looks_like_quantity(text: str) -> bool:

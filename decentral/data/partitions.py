@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, get_args
+from typing import Literal, TypeVar, get_args
 
 import numpy as np
 
+from decentral._internal.omitted import is_omitted, omitted
 from decentral.errors import Conflict, check_choice, check_integer, check_number, warn
 from decentral.problem.checks import check_workers
 
@@ -13,15 +14,23 @@ PartitionKind = Literal["iid", "label", "dirichlet"]
 PARTITIONS = get_args(PartitionKind)
 DRAWS = 5_000
 """The most attempts to draw Dirichlet proportions that give every worker enough samples."""
+T = TypeVar("T")
+OMITTED_PARTITION = omitted("iid")
+OMITTED_ALPHA = omitted(1.0)
 
 
-def check_alpha(kind: str, alpha: float) -> None:
-    """Check that ``alpha`` is positive, and warn if the partition does not use it."""
-    if check_number("problem.alpha", alpha, above=True) != 1.0 and kind != "dirichlet":
+def partition_for(kind: T, alpha: float) -> T | str:
+    """Check ``alpha``, and return the Dirichlet partition if the user has given only that."""
+    check_number("problem.alpha", alpha, above=True)
+    if is_omitted(kind):
+        return "iid" if is_omitted(alpha) else "dirichlet"
+    # The IID partition is the control of a sweep over the partitions.
+    if alpha != 1.0 and not (isinstance(kind, str) and kind in ("dirichlet", "iid")):
         warn(
             f"problem.alpha = {alpha!r} is not used, because it only applies to "
             "partition = 'dirichlet'."
         )
+    return kind
 
 
 def partition(
@@ -76,7 +85,7 @@ def partition(
     """
     rng = np.random.default_rng(seed)
     check_choice("problem.partition", kind, PARTITIONS)
-    check_alpha(kind, alpha)
+    partition_for(kind, alpha)
     labels = np.asarray(labels)
     n = check_integer("problem.n", n)
     order = rng.permutation(len(labels))

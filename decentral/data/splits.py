@@ -24,6 +24,9 @@ class Subset(Dataset):
     def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         return self._shard.read(indices, seed)
 
+    def _storage(self) -> PyTree:
+        return self._shard.dataset._storage()
+
     @property
     def array_bytes(self) -> int | None:
         whole = self._shard.dataset

@@ -11,7 +11,7 @@ import numpy as np
 from jax.typing import DTypeLike
 
 from decentral._internal import files
-from decentral.data.datasets import PREFETCHED_BYTES, Dataset
+from decentral.data.datasets import PREFETCHED_BYTES, DataFile, Dataset
 from decentral.errors import Conflict, InvalidInput, check_integer
 from decentral.problem.conversion import as_array
 
@@ -147,6 +147,9 @@ class Tokens(Dataset):
                 )
         return windows[:, :-1].copy(), windows[:, 1:].copy()
 
+    def _storage(self) -> list[Any]:
+        return self._parts
+
     def largest_token(self) -> int:
         """Return the largest token ID in the data.
 
@@ -165,14 +168,13 @@ class Tokens(Dataset):
 
 
 @dataclass(frozen=True)
-class _TokenFile:
+class _TokenFile(DataFile):
     """A file of tokens that can be indexed like a one-dimensional array.
 
     The file is memory-mapped anew for every read, so that the process keeps neither its pages nor
     an open file descriptor.
     """
 
-    path: str
     dtype: np.dtype
     offset: int
     count: int

@@ -6,6 +6,8 @@ import dataclasses
 import hashlib
 import inspect
 import json
+import os
+import weakref
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
@@ -13,18 +15,25 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral._internal.arrays import ADDRESS
+from decentral._internal.cache import cached_per_call, results_about, within_call
 from decentral._internal.config.plugins import code_of
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Optimizer
 from decentral.algorithm.compression.registry import COMPRESSORS
 from decentral.cluster.compute import COMPUTE
 from decentral.cluster.links import LINKS
 from decentral.cluster.loading.graph_files import is_graph
+from decentral.data.datasets import CHUNK_BYTES, DataFile, is_stored
+from decentral.experiment import input_files
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.input_files import hashes_under, input_hashes
+from decentral.experiment.input_files import hashes_under, input_hashes, large_file_times
 from decentral.experiment.registry import REGISTRIES
 from decentral.experiment.spec import Spec
 from decentral.optimizer import LearningRateSchedule, optimizers
 from decentral.optimizer.schedules import SCHEDULES
+from decentral.problem import Problem
+from decentral.problem.conversion import as_array
 from decentral.topology import named
 
 
@@ -60,6 +69,75 @@ def source_hash(spec: Spec, *, with_code: bool = True) -> str:
 def problem_files_hash(experiment: Experiment) -> str:
     """Hash the files that a spec's problem names, of which its digest may read only a part."""
     return "".join(hashes_under("problem", (experiment.tables or {}).get("problem")).values())
+
+
+@within_call()
+def large_data_hash(experiment: Experiment) -> str:
+    """Hash the data that the other hashes only sample, or return ``""`` if there are none.
+
+    Arrays in memory count with every byte, and large files with their size and modification time.
+    Lazy data sets do not count. Data that the seeds share count once.
+    """
+    hashes = dict.fromkeys(map(_sampled_data_hashes, experiment.problems_of_seeds))
+    times_ns = large_file_times(experiment.tables or {})
+    return hash_of(repr((list(hashes), times_ns)).encode()) if any(hashes) or times_ns else ""
+
+
+@cached_per_call
+def _sampled_data_hashes(problem: Problem) -> tuple[str, ...]:
+    return tuple(filter(None, map(_storage_hash, problem._sampled_data())))
+
+
+def _storage_hash(storage: PyTree) -> str:
+    """Hash the values, arrays and files of one data set, or return ``""`` if it has none."""
+    leaves, structure = jax.tree.flatten(storage)
+    leaves = list(filter(is_stored, leaves))
+    paths = list(map(_path_of, leaves))
+    statuses = {path: os.stat(path) for path in paths if path}
+    # Many small files take as long to read as a large one.
+    is_large = sum(status.st_size for status in statuses.values()) > input_files.HASHED_BYTES
+    digest = hashlib.sha256(ADDRESS.sub("", str(structure)).encode())
+    for leaf, path in zip(leaves, paths, strict=True):
+        if path and is_large:
+            description = statuses[path].st_size, statuses[path].st_mtime_ns
+        elif isinstance(leaf, DataFile):
+            description = list(hashes_under("", path).values())
+        elif hasattr(leaf, "shape"):
+            description = _array_hash(leaf) if leaf.shape else leaf.item()
+        else:
+            description = leaf
+        digest.update(f"{description!r},".encode())
+    return digest.hexdigest() if leaves else ""
+
+
+def _path_of(leaf: Any) -> str | None:
+    """Return the path of the file that holds a part of a data set, if there is one."""
+    while isinstance(leaf, np.ndarray) and isinstance(leaf.base, np.ndarray):
+        leaf = leaf.base
+    # The edits of a copy-on-write mapping never reach its file.
+    if isinstance(leaf, np.memmap) and leaf.mode != "c" and os.path.isfile(leaf.filename or ""):
+        leaf.flush()  # Further edits of an unsaved page would not change the file's time.
+        return leaf.filename
+    return leaf.path if isinstance(leaf, DataFile) else None
+
+
+_arrays_by_memory = cached_per_call(weakref.WeakValueDictionary)
+
+
+def _array_hash(array: Any) -> str:
+    """Hash an array or a tensor once per call, and copy only a few megabytes at a time."""
+    if isinstance(array, np.ndarray):  # Each seed's problem may have its own view of the data.
+        array = _arrays_by_memory().setdefault(str(array.__array_interface__), array)
+    results = results_about(array)
+    if "hash" not in results:
+        digest = hashlib.sha256(f"{array.dtype}{tuple(array.shape)}".encode())
+        rows = max(1, CHUNK_BYTES * len(array) // max(array.nbytes, 1))
+        for first in range(0, len(array), rows):
+            chunk = array[first : first + rows]
+            chunk = as_array("data", chunk) if hasattr(chunk, "detach") else chunk
+            digest.update(np.ascontiguousarray(chunk).view(np.uint8).data)
+        results["hash"] = digest.hexdigest()
+    return results["hash"]
 
 
 def _method_settings(experiment: Experiment) -> list:
@@ -154,8 +232,13 @@ def _defaults(build: Callable) -> dict[str, Any]:
 
 
 def fingerprints(spec: Spec) -> dict[str, Any]:
-    """Return the manifest's hashes of the spec and its input files."""
-    return {"source_hash": source_hash(spec), "input_hashes": input_hashes(spec.as_dict())}
+    """Return the manifest's entries for the spec as it was given, and for its input files."""
+    tables = spec.as_dict()
+    return {
+        "source": tables,
+        "source_hash": source_hash(spec),
+        "input_hashes": input_hashes(tables),
+    }
 
 
 def hash_of(content: bytes) -> str:

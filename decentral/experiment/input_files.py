@@ -43,6 +43,12 @@ def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
     return hashes_under("", settings)
 
 
+def large_file_times(tables: Mapping[str, Any]) -> list[int]:
+    """Return the modification times, in nanoseconds, of a spec's files that are only sampled."""
+    statuses = map(os.stat, input_hashes(tables))
+    return [status.st_mtime_ns for status in statuses if status.st_size > HASHED_BYTES]
+
+
 def hashes_under(key: str, value: Any) -> dict[str, str]:
     """Hash the files that a setting names, and those that its TOML files name in turn."""
     hashes: dict[str, str] = {}

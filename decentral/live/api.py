@@ -48,7 +48,6 @@ from decentral.live.support import check_setup
 from decentral.live.wire import Wire, new_key
 from decentral.problem import Problem
 from decentral.protocol import Environment, Poisson, Protocol, Rendezvous, Stop, StopAtGradients
-from decentral.results import folder as folders
 from decentral.results.record import Record
 from decentral.results.result import Result
 from decentral.results.target import with_target
@@ -60,6 +59,7 @@ from decentral.simulation.setup import Setup
 from decentral.simulation.shapes import flows
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import worker_weights
+from decentral.storage import folder as folders
 from decentral.topology import Topology
 from decentral.trace.merging import merge
 from decentral.trace.trace import Trace

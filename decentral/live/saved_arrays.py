@@ -12,7 +12,10 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
 from decentral.errors import InvalidInput
+from decentral.executor.sequential.checkpoint import is_sequential
 from decentral.results.result import Result
+from decentral.storage import formats
+from decentral.storage.checkpoint import origin
 
 Arrays = Mapping[str, np.ndarray]
 
@@ -33,6 +36,8 @@ def saved_difference(loaded: Result, replayed: Result) -> str | None:
             difference = next(differences, None)
             if difference:
                 return f"in {name}: {difference}"
+        except formats.NewerFormat:
+            raise
         except (InvalidInput, SafetensorError) as error:
             return f"in {name}, which cannot be read: {error}"
     return None
@@ -59,23 +64,27 @@ def _model_differences(loaded: Result, replayed: Result, file: Path, eps: float)
 
 
 def _checkpoint_differences(loaded: Result, replayed: Result, eps: float) -> Iterator[str]:
-    stored_states, stored_metrics = _split_checkpoint(loaded)
-    states, metrics = _split_checkpoint(replayed)
+    stored, arrays = loaded.checkpoint() or {}, replayed.checkpoint() or {}
+    stored_states, stored_metrics = _split_checkpoint(stored)
+    states, metrics = _split_checkpoint(arrays)
+    if is_sequential(arrays):  # The names of the columns are optional, since the order is compared.
+        metrics = {key: metrics[key] for key in metrics if key in stored or "paths_" not in key}
+    else:
+        like = {name.removeprefix("state_"): array for name, array in states.items()}
+        assert replayed.session is not None
+        migrated = formats.current_states(stored, like, replayed.session.setup.algorithms[0])
+        if migrated is not None:
+            stored_states = {f"state_{path}": array for path, array in migrated.items()}
     # They are compared separately, so that a large loss does not widen the tolerance of the states.
     yield from array_differences(stored_states, states, eps)
     yield from array_differences(stored_metrics, metrics, eps)
 
 
-def _split_checkpoint(result: Result) -> tuple[Arrays, Arrays]:
-    """Return a checkpoint's states and metrics, without its version-dependent hashes."""
-    arrays = result.checkpoint() or {}
+def _split_checkpoint(arrays: Arrays) -> tuple[Arrays, Arrays]:
+    """Return a checkpoint's states and metrics, without the entries that depend on versions."""
     states = {key: array for key, array in arrays.items() if key.startswith("state_")}
-    metrics = {
-        key: array
-        for key, array in arrays.items()
-        if not key.startswith(("state_", "fingerprint_"))
-    }
-    return states, metrics
+    others = "state_", "fingerprint_", "description_", *origin()
+    return states, {key: array for key, array in arrays.items() if not key.startswith(others)}
 
 
 def _link_differences(loaded: Result, replayed: Result) -> Iterator[str]:

@@ -44,15 +44,15 @@ from decentral.live.rounding import (
 from decentral.live.saved_arrays import saved_difference
 from decentral.live.start import at_start, states_of
 from decentral.protocol import AllReduce
-from decentral.results import folder as folders
 from decentral.results.result import Result, RunFolder
-from decentral.results.sweep import is_sweep
 from decentral.results.target import with_target
-from decentral.results.writer import summary_of
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
 from decentral.simulation.weights import with_objective_weights, worker_weights
+from decentral.storage import folder as folders
+from decentral.storage.sweep_record import is_sweep
+from decentral.storage.writer import summary_of
 from decentral.trace.trace import Trace
 
 FAR = 1e-2
@@ -241,7 +241,7 @@ def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
 
 def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
     """Verify a saved live run, in the floating-point mode in which it ran."""
-    if "live" not in folder.manifest:
+    if folder.manifest.live is None:
         reason = (
             "was simulated. Only a live run can be verified; create one with decentral live SPEC."
         )
@@ -252,7 +252,7 @@ def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
     # This list is filled in place, so that a mismatch does not lose the verdicts before it.
     verdicts: list[Checked] = []
     with (
-        jax.enable_x64(folder.manifest.get("flags", {}).get("x64") is True),
+        jax.enable_x64(folder.manifest.flags.get("x64") is True),
         _replay_launcher(launcher, folder.path) as opened_launcher,
     ):
         try:
@@ -327,19 +327,19 @@ def _checked_spec(folder: RunFolder) -> Spec:
     """Load the spec, after checking that it describes what loading the folder returns."""
     if is_sweep(folder.path):
         raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
-    if "titles" in folder.manifest:
+    if folder.manifest.titles:
         raise _Mismatch(
             "manifest.json has titles, so loading it returns the results under other names."
         )
     with _reading(folder.path / "spec.toml"):
-        if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
+        if hash_of(folder.spec_text.encode()) != folder.manifest.spec_hash:
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
     return load_spec(folder.path / "spec.toml")
 
 
 def _trace_hashes(folder: RunFolder, names: Sequence[str]) -> dict[str, list[str]]:
     """Return the manifest's hash of each seed's trace, by algorithm."""
-    hashes = folder.manifest.get("trace_hash", {})
+    hashes = folder.manifest.trace_hash
     if set(hashes) != set(names) or not all(
         isinstance(seed_hashes, list) for seed_hashes in hashes.values()
     ):
@@ -355,15 +355,14 @@ def _check_summary(
     """Compare ``manifest.json`` and ``summary.json`` with the results of the replay."""
     with _reading(folder.path / "summary.json"):
         stored_summary = folder.summary
-    expected_manifest = {"name": spec.name, **manifest_events(setups)}
-    for key, value in expected_manifest.items():
-        if folder.manifest.get(key) != value:
+    expected = {"name": spec.name, **manifest_events(setups)}
+    for key, value in expected.items():
+        if (stored := getattr(folder.manifest, key)) != value:
             raise _Mismatch(
-                f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay "
-                f"gives {value!r}."
+                f"manifest.json has {key} = {stored!r}, but the replay gives {value!r}."
             )
     replayed_summary = folders.in_json(
-        summary_of(expected_manifest, with_target(results, setups[0].record))
+        summary_of(folder.manifest, with_target(results, setups[0].record))
     )
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
     difference = next(
@@ -398,7 +397,7 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
             f"{file.name} has the seeds {stored_seeds} and {trace.n_workers} workers, but the spec "
             f"has {seeds} and {n}."
         )
-    if folder.manifest.get("trace", {}).get(name) != name:
+    if folder.manifest.trace.get(name) != name:
         raise _Mismatch(f"manifest.json does not assign {file.name} to {name}.")
     file = folder.path / f"states_{name}.npz"
     with _reading(file):

@@ -30,8 +30,9 @@ from decentral.optimizer.meta_parameters import (
     MetaParameters,
     save_meta_parameters,
 )
-from decentral.results import folder as folders
-from decentral.results.writer import RunWriter, mark_resumed, new_manifest
+from decentral.storage import folder as folders
+from decentral.storage.manifest import META_TRAINING, Manifest
+from decentral.storage.writer import RunWriter
 
 
 def meta_train(
@@ -149,10 +150,10 @@ def run_meta_training(
     with interruptible() as set_interrupt_hint:
         training = spec.training(devices)
         spec_toml = tomli_w.dumps(spec.as_dict()).encode()
-        manifest = new_manifest(
-            spec.name,
+        manifest = Manifest.new(
             command_line,
-            kind=folders.META_TRAINING,
+            name=spec.name,
+            kind=META_TRAINING,
             devices=training.devices,
             spec_hash=hash_of(spec_toml),
             input_hashes=input_hashes(spec.as_dict()),
@@ -167,8 +168,8 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
     """Resume from the last checkpoint, with bitwise the same result as without an interruption."""
     ranks.require_one_process("A meta-training")
     path = folders.require_run(folder)
-    manifest = folders.read_manifest(path)
-    if manifest.get("status") == "finished":
+    manifest = Manifest.read(path)
+    if manifest.status == "finished":
         raise Conflict(
             "DIR",
             f"The meta-training in {path} is already finished, so it cannot be resumed.",
@@ -176,18 +177,18 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         )
     with interruptible() as set_interrupt_hint, folders.exclusive(path):
         set_interrupt_hint(f"To continue, run: decentral resume {quoted(path)}")
-        if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
+        if hash_of(folders.read_spec(path).encode()) != manifest.spec_hash:
             raise Conflict(
                 "spec.toml",
                 "This file has changed since the meta-training started. Restore the original, or "
                 "start a new meta-training.",
             )
         spec = load_meta_spec(path / "spec.toml")
-        require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
-        training = spec.training(manifest["devices"])
+        require_same_inputs(spec.as_dict(), manifest.input_hashes)
+        training = spec.training(manifest.devices)
         checkpoints: Any = Checkpoints.of_run(path, manifest)
         checkpoints.restore(training)
-        mark_resumed(manifest)
+        manifest.mark_resumed()
         writer = RunWriter(path, manifest)
         with writer.recording_status():
             writer.update()  # This writes the changed manifest.
@@ -222,7 +223,7 @@ def _write_results(writer: RunWriter, spec: MetaSpec, training: MetaTraining) ->
     cost = {"wall_s": round(sum(training.wall_s.values()), 1), "inner_steps": inner_steps}
     writer.manifest.update(wall_s=training.wall_s, cost=cost)
     manifest_keys = ("name", "start", "commit", "versions", "device", "devices", "cost")
-    provenance = {key: writer.manifest.get(key) for key in manifest_keys} | {
+    provenance = {key: getattr(writer.manifest, key) for key in manifest_keys} | {
         "by": "decentral meta-train",
         "seed": spec.seed,
         "spec": spec.as_dict(),

@@ -32,7 +32,7 @@ from decentral.optimizer.meta_parameters import (
     initial_meta_parameters,
 )
 from decentral.problem import stack_shards
-from decentral.results.folder import check_name
+from decentral.storage.folder import check_name
 
 
 @dataclasses.dataclass(frozen=True)

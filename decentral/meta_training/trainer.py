@@ -21,12 +21,15 @@ import optax
 from jax.flatten_util import ravel_pytree
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from decentral._internal.arrays import is_key, unwrap_keys
-from decentral._internal.pytrees import PyTree
+from decentral._internal.arrays import is_key, unwrap_keys, wrap_keys
+from decentral._internal.pytrees import PyTree, named_leaves
 from decentral.errors import InvalidInput, RunFailed, check_integer, check_number
+from decentral.executor.base import other_states, stored_array
 from decentral.meta_training.pes import by_pair, pes_gradient
 from decentral.meta_training.task import Task
 from decentral.optimizer.meta_parameters import MetaParameters
+from decentral.storage import formats
+from decentral.storage.checkpoint import origin
 
 
 @dataclasses.dataclass(frozen=True)
@@ -307,26 +310,23 @@ class MetaTraining:
 
     def snapshot(self) -> dict[str, np.ndarray]:
         """Return the state and the history as named arrays for a checkpoint."""
-        leaves = enumerate(jax.tree.leaves(self.state))
-        state = {f"state_{index:04d}": np.asarray(unwrap_keys(leaf)) for index, leaf in leaves}
-        return state | {"losses": self.losses, "gradient_norm": self.gradient_norm}
+        leaves = named_leaves(unwrap_keys(self.state))
+        state = {f"state_{path}": np.asarray(leaf) for path, leaf in leaves.items()}
+        return state | {"losses": self.losses, "gradient_norm": self.gradient_norm, **origin()}
 
     def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
-        """Load a :meth:`snapshot`. One of another meta-training raises ValueError or KeyError."""
-        leaves, structure = jax.tree.flatten(self.state)
-        restored = [jnp.asarray(arrays[f"state_{index:04d}"]) for index in range(len(leaves))]
-        for index, leaf in enumerate(leaves):
-            expected = unwrap_keys(leaf)
-            if (restored[index].shape, restored[index].dtype) != (expected.shape, expected.dtype):
-                raise ValueError(
-                    f"The state array {index} has shape {restored[index].shape} and type "
-                    f"{restored[index].dtype}, but {expected.shape} and "
-                    f"{expected.dtype} are expected."
-                )
-            is_random_key = expected is not leaf  # Keys are stored as their raw data.
-            if is_random_key:
-                restored[index] = jax.random.wrap_key_data(restored[index])
-        self.state = self._placed(jax.tree.unflatten(structure, restored))
+        """Load a :meth:`snapshot`, or raise ``Conflict`` if it has other states."""
+        leaves = named_leaves(unwrap_keys(self.state))
+        stored = formats.current_states(arrays, leaves, None)
+        if stored is None:
+            raise other_states()
+        restored = []
+        for path, leaf in leaves.items():
+            restored.append(jnp.asarray(stored_array(stored, path, leaf.dtype)))
+            if restored[-1].shape != leaf.shape:
+                raise other_states()
+        state = jax.tree.structure(self.state).unflatten(restored)
+        self.state = self._placed(wrap_keys(state, self.state))
         self.losses = arrays["losses"]
         self.gradient_norm = arrays["gradient_norm"]
 

@@ -16,6 +16,7 @@ from decentral._internal import files
 from decentral._internal.pytrees import pytree, static
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, suggest
 from decentral.problem.roles import PARAMETRIZATIONS
+from decentral.storage.formats import FORMAT, format_of
 
 __all__ = [
     "MetaParameters",
@@ -217,8 +218,8 @@ def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
             contains that file.
 
     Raises:
-        InvalidInput: There is no such name or file, or the file's arrays are missing, have the
-            wrong shapes or are not finite.
+        InvalidInput: There is no such name or file, the file has a newer format, or its arrays are
+            missing, have the wrong shapes or are not finite.
     """
     if name_or_path == HAND_MADE:
         return hand_made()
@@ -258,7 +259,7 @@ def save_meta_parameters(
         path: The path of the file, which must end in ``.npz``.
         meta: The meta-parameters. They are stored in float32 as ``w0``, ``b0``, ``w1``, ``b1``,
             ``w2``, ``b2``, ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``, together
-            with their ``parametrization``.
+            with their ``parametrization`` and the number of the file's ``format``.
         provenance: A JSON-serializable dict that describes how the meta-parameters were obtained,
             for example with the meta-training's settings, seed, commit and cost.
 
@@ -272,11 +273,12 @@ def save_meta_parameters(
     _from_arrays(arrays)  # The constructor validates the arrays.
     if meta.parametrization is not None:
         arrays["parametrization"] = np.asarray(meta.parametrization)
-    text = np.asarray(json.dumps(dict(provenance), sort_keys=True))
+    arrays["provenance"] = np.asarray(json.dumps(dict(provenance), sort_keys=True))
+    arrays["format"] = np.asarray(FORMAT)
     # The write is atomic, because a resumed meta-training overwrites the file of the previous step.
     with files.replacing(path) as file:
         # No key collides with an argument of savez.
-        np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]
+        np.savez(file, **arrays)  # type: ignore[arg-type]
 
 
 def _locate(name_or_path: str | os.PathLike) -> Path:
@@ -313,6 +315,7 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
         )
         raise InvalidInput("meta_parameters", str(path), "an .npz or .safetensors file", advice)
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
+    format_of(arrays["format"].tolist() if "format" in arrays else None, path)
     with files.blaming(path, "meta_parameters", "an .npz file"):
         stored_provenance = dict(json.loads(str(arrays.pop("provenance", "{}"))))
     array_names = list(_shapes(hidden=1))  # The names are the same for every width.

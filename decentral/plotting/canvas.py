@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import mean_interval
 from decentral.errors import Conflict
-from decentral.plotting.style import STYLE
+from decentral.plotting.style import STYLE, paper_style
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
@@ -23,6 +23,13 @@ if TYPE_CHECKING:
 __all__ = ["canvas", "curve"]
 
 NOTE_STYLE: dict[str, Any] = {"fontsize": 7.5, "color": "#6b6b6b", "linespacing": 1.4}
+_MOST_COLUMNS = 4
+_NARROWEST_IN = 1.5
+"""The least width of a panel in a paper."""
+_PAPER_TITLES = {"axes.titlesize": 7, "axes.titleweight": "normal"}
+_CHARACTER_IN = 0.0083
+"""The mean width of a character in a font of one point."""
+_PAPER_LABEL_CHARACTERS = 20
 
 
 @contextlib.contextmanager
@@ -98,6 +105,44 @@ def panels_on(
     with empty_figure(size_in, settings) as figure:
         grid = figure.add_gridspec(math.ceil(count / columns), columns, wspace=0.04)
         yield figure, [figure.add_subplot(grid[index]) for index in range(count)]
+
+
+@contextlib.contextmanager
+def shared_panels(
+    ax: Axes | Sequence[Axes] | None, titles: Sequence[str], venue: str | None, settings: dict
+) -> Iterator[tuple[Figure, list[Axes]]]:
+    """Yield a figure and a titled panel for each value of a setting, all with the same axes."""
+    count = len(titles)
+    width_in = None if venue is None else paper_style(venue)[0][0]
+    rows = math.ceil(count / (width_in // _NARROWEST_IN if width_in else _MOST_COLUMNS))
+    columns = math.ceil(count / rows)
+    if width_in:
+        height_in = 0.6 + rows * (0.2 + 0.65 * width_in / columns)
+        settings = settings | _PAPER_TITLES
+    else:
+        width_in, height_in = max(5.2, 0.8 + 2.9 * columns), 1.2 + 2.4 * rows
+    with panels_on(ax, count, (width_in, height_in), columns, settings) as (figure, panels):
+        for axes in panels[1:]:
+            if not axes.get_shared_x_axes().joined(axes, panels[0]):
+                axes.sharex(panels[0])
+            if not axes.get_shared_y_axes().joined(axes, panels[0]):
+                axes.sharey(panels[0])
+        yield figure, panels
+        characters = int((width_in - 0.6) / columns / (_CHARACTER_IN * settings["axes.titlesize"]))
+        for index, (axes, title) in enumerate(zip(panels, titles, strict=True)):
+            # The name of a setting may be a formula, whereas its values are text.
+            is_formula = title.partition(" = ")[0].count("$") > 1
+            text = title if is_formula else textwrap.fill(title, characters)
+            # The marks of missed targets stand between the axes and the title.
+            axes.set_title(text, pad=9, parse_math=is_formula)
+            if venue is not None:
+                axes.set_ylabel(textwrap.fill(axes.get_ylabel(), _PAPER_LABEL_CHARACTERS))
+            if ax is None and index % columns:
+                axes.set_ylabel("")
+                axes.tick_params(which="both", labelleft=False)
+            if ax is None and index + columns < count:
+                axes.set_xlabel("")
+                axes.tick_params(which="both", labelbottom=False)
 
 
 @contextlib.contextmanager

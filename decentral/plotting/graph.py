@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import networkx as nx
@@ -53,10 +53,11 @@ class Shading(NamedTuple):
             norm = LogNorm(min(positive), max(positive), clip=True)
         return cls(values, ScalarMappable(norm, colormap))
 
-    def color(self, key: Hashable) -> str | np.ndarray:
-        """Return the color of a node or an arc, which is gray if it has no value."""
-        value = self.values.get(key, math.nan)
-        return SILVER if math.isnan(value) else self.scale.to_rgba(np.array([value]))[0]
+    def colors(self, keys: Iterable[Hashable]) -> list[str | np.ndarray]:
+        """Return the colors of nodes or arcs, which are gray for those without a value."""
+        values = np.array([self.values.get(key, math.nan) for key in keys], float)
+        colors = zip(np.isnan(values), self.scale.to_rgba(values), strict=True)
+        return [SILVER if is_missing else color for is_missing, color in colors]
 
 
 def place_nodes(graph: nx.DiGraph) -> None:
@@ -169,7 +170,7 @@ def draw_graph(
             *np.transpose([graph.nodes[node]["pos"] for node in members]),
             s=areas,
             marker=marker,
-            color=list(map(nodes.color, members)) if nodes and is_shaded else color,
+            color=nodes.colors(members) if nodes and is_shaded else color,
             edgecolors=INK,
             linewidths=0.5,
             zorder=3,
@@ -204,8 +205,9 @@ def _draw_arcs(
     highest_rate = max(nx.get_edge_attributes(graph, "rate").values(), default=1.0)
     positions = nx.get_node_attributes(graph, "pos")
     halves = []
-    for source, target, rate in graph.edges(data="rate", default=highest_rate):
-        color = shading.color((source, target)) if shading else SILVER
+    arcs = graph.edges(data="rate", default=highest_rate)
+    arc_colors = shading.colors(graph.edges) if shading else [SILVER] * len(arcs)
+    for (source, target, rate), color in zip(arcs, arc_colors, strict=True):
         width = base_width * max(0.2, rate / highest_rate)
         if capacities is not None:
             capacity = graph.edges[source, target].get("capacity", math.inf)

@@ -26,8 +26,9 @@ from decentral.analysis.statistics import (
     mean_interval,
 )
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
-from decentral.plotting.canvas import add_legend, add_note, lower_end, panels_on
-from decentral.plotting.style import STYLE, paper_style, styles, with_marker
+from decentral.plotting.canvas import add_legend, add_note, lower_end, panels_on, shared_panels
+from decentral.plotting.style import STYLE, paper_style, variant_styles
+from decentral.results.selection import Arrangement, Line
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -58,7 +59,9 @@ _LABELS = AXES | {"minutes": "simulated time (min)", "hours": "simulated time (h
 
 MIRROR_NOTE = "On a log axis, the lower end of an interval mirrors the upper one."
 _THIN = 0.8
-_HIGHLIGHTED = {"linewidth": 2.6, "linestyle": "-", "zorder": 3}
+_HIGHLIGHTED = {"linewidth": 2.6, "zorder": 3}
+LONG_HANDLES = {"legend.handlelength": 2.8}
+"""The setting with which a marker does not hide all dashes of a line in the legend."""
 MOST_NAMES = 24
 """The maximum number of algorithms that a legend lists."""
 MOST_WITH_BANDS = 3
@@ -79,7 +82,6 @@ _ERROR_BARS = 3
 """The number of error bars on a curve that has no band."""
 
 
-@rare_collections()
 def plot_metric(
     results: Results,
     metric: str | None = None,
@@ -146,14 +148,49 @@ def plot_metric(
         InvalidInput: The metric was not recorded, the axis or the venue is unknown, or a venue is
             given without a metric.
     """
+    return curves_figure(
+        results,
+        metric,
+        x,
+        separate_lines(results, names or {}, highlight),
+        title=title,
+        log=log,
+        venue=venue,
+        ax=ax,
+        targets=targets,
+        sampled_workers=sampled_workers,
+    )
+
+
+@rare_collections()
+def curves_figure(
+    results: Results,
+    metric: str | None,
+    x: str,
+    arrangement: Arrangement,
+    *,
+    title: str,
+    log: bool | None,
+    venue: str | None,
+    ax: Axes | Sequence[Axes] | None,
+    targets: Mapping[str, float] | None,
+    sampled_workers: int | None,
+) -> Figure:
+    """Draw curves in the given lines and panels, with the options of :func:`plot_metric`."""
     panels = _choose_panels(results, metric, x, venue)
-    line_styles = marked_styles(results, highlight)
+    line_styles = marked_styles(arrangement)
     size = (0.6 + 3.7 * len(panels), 3.7)
     settings = STYLE
     if venue is not None:
         size, settings = paper_style(venue, height=0.7)
-    is_for_paper = venue is not None or ax is not None
-    with panels_on(ax, len(panels), size, len(panels), settings) as (figure, row):
+    if any(line.variant for line in arrangement.lines.values()):
+        settings = settings | LONG_HANDLES
+    is_split = "" not in arrangement.panels
+    if is_split:
+        frame = shared_panels(ax, list(arrangement.panels), venue, settings)
+    else:
+        frame = panels_on(ax, len(panels), size, len(panels), settings)
+    with frame as (figure, row):
         remarks = draw_panels(
             row,
             results,
@@ -162,10 +199,12 @@ def plot_metric(
             log=log,
             targets=targets,
             sampled_workers=sampled_workers,
-            for_paper=is_for_paper,
+            for_paper=venue is not None or ax is not None or is_split,
+            groups=list(arrangement.panels.values()),
         )
-        notes = [seeds_note(results), *itertools.chain(*remarks)]
-        handles = legend_handles(results, panels, names or {}, line_styles, sampled_workers)
+        most_curves = max(map(len, arrangement.panels.values()))
+        notes = [seeds_note(results, most_curves), *itertools.chain(*remarks)]
+        handles = legend_handles(arrangement, panels, line_styles, sampled_workers)
         add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else row[0])
     return figure
 
@@ -180,19 +219,26 @@ def draw_panels(
     sampled_workers: int | None,
     log: bool | None = None,
     for_paper: bool = False,
+    groups: Sequence[Collection[str]] = (),
 ) -> list[list[str]]:
-    """Draw curves with the options of :func:`plot_metric`, and return each panel's remarks."""
+    """Draw curves with the options of :func:`plot_metric`, and return each panel's remarks.
+
+    With several ``groups`` of results, each panel takes one of the axes in ``row`` per group.
+    """
     remarks: list[list[str]] = [[] for _ in panels]
     headings = set()
-    for axes, (axis, metrics), notes in zip(row, panels, remarks, strict=True):
-        _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
-        _label_panel(axes, axis, metrics[0], sampled_workers, for_paper=for_paper)
-        heading = axes.get_title("left")
-        if heading in headings and not for_paper:
-            axes.set_title(f"{heading} against {_LABELS[axis]}")
-        headings.add(heading)
-        if targets and metrics[0] in targets:
-            _draw_target(axes, metrics[0], targets[metrics[0]])
+    free_axes = iter(row)
+    for (axis, metrics), notes in zip(panels, remarks, strict=True):
+        places = {next(free_axes): group for group in groups or [results]}
+        _draw_panel(places, results, metrics, axis, line_styles, log, notes)
+        for axes in places:
+            _label_panel(axes, axis, metrics[0], sampled_workers, for_paper=for_paper)
+            heading = axes.get_title("left")
+            if heading in headings and not for_paper:
+                axes.set_title(f"{heading} against {_LABELS[axis]}")
+            headings.add(heading)
+            if targets and metrics[0] in targets:
+                _draw_target(axes, metrics[0], targets[metrics[0]])
     return remarks
 
 
@@ -216,13 +262,26 @@ def add_legend_and_notes(
         add_note(figure, note, characters_per_line=int(16.3 * figure.get_figwidth()))
 
 
-def marked_styles(names: Collection[str], highlight: str | None) -> dict[str, dict[str, Any]]:
-    """Return the color, the line style and the marker of each algorithm."""
-    line_styles = {name: with_marker(style) for name, style in styles(names).items()}
+def separate_lines(
+    results: Collection[str], names: Mapping[str, str], highlight: str | None
+) -> Arrangement:
+    """Arrange each result as a method of its own, with the options of :func:`plot_metric`."""
+    lines = {name: Line(name, "", names.get(name, proper_name(name))) for name in results}
     if highlight is not None:
-        check_choice("highlight", highlight, names)
-        for name, style in line_styles.items():
-            style |= _HIGHLIGHTED if name == highlight else {"alpha": 0.6}
+        check_choice("highlight", highlight, results)
+    return Arrangement(lines, {"": list(lines)}, set() if highlight is None else {lines[highlight]})
+
+
+def marked_styles(arrangement: Arrangement) -> dict[str, dict[str, Any]]:
+    """Return the color, the line style and the marker of each result."""
+    lines = arrangement.lines
+    line_styles = variant_styles({name: line[:2] for name, line in lines.items()})
+    has_variants = len({line.variant for line in lines.values()}) > 1
+    for name, style in line_styles.items():
+        if lines[name] in arrangement.highlighted:
+            style |= _HIGHLIGHTED if has_variants else _HIGHLIGHTED | {"linestyle": "-"}
+        elif arrangement.highlighted:
+            style["alpha"] = 0.6
     return line_styles
 
 
@@ -313,22 +372,19 @@ def _label_panel(
 
 
 def legend_handles(
-    results: Results,
+    arrangement: Arrangement,
     panels: Sequence[Panel],
-    names: Mapping[str, str],
     line_styles: Mapping[str, Mapping[str, Any]],
     sampled_workers: int | None,
 ) -> list[Line2D]:
     """Return the legend's entries for the algorithms, and for any curves of the worst worker."""
     from matplotlib.lines import Line2D
 
-    shown = list(results)[:MOST_NAMES]
-    handles = [
-        Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name])
-        for name in shown
-    ]
-    if len(results) > len(shown):
-        handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
+    entries = {line: line_styles[name] for name, line in arrangement.lines.items()}
+    handles = [Line2D([], [], label=line.label, **style) for line, style in entries.items()]
+    if len(entries) > MOST_NAMES:
+        more = Line2D([], [], linewidth=0, label=f"and {len(entries) - MOST_NAMES} more")
+        handles[MOST_NAMES:] = [more]
     if any(len(metrics) > 1 for _, metrics in panels):
         handles += _accuracy_handles(sampled_workers)
     return handles
@@ -362,7 +418,7 @@ def _fit_legend(figure: Figure, handles: list[Line2D], title: str, character_in:
     add_legend(figure, handles, columns, title)
 
 
-def seeds_note(results: Results) -> str:
+def seeds_note(results: Results, curves_per_panel: int) -> str:
     """Return a sentence on the number of seeds and on the meaning of the intervals."""
     counts = {
         np.atleast_2d(values).shape[0]
@@ -372,7 +428,7 @@ def seeds_note(results: Results) -> str:
     if counts == {1}:
         return "One seed, so there is no confidence interval."
     number = " to ".join(map(str, sorted({min(counts), max(counts)})))
-    shape = "band" if len(results) <= MOST_WITH_BANDS else "error bars"
+    shape = "band" if curves_per_panel <= MOST_WITH_BANDS else "error bars"
     return f"Mean of {number} seeds; {shape}: 95% confidence interval of the mean (Student's t)."
 
 
@@ -495,7 +551,7 @@ def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[st
 
 
 def _draw_panel(
-    axes: Axes,
+    places: Mapping[Axes, Collection[str]],
     results: Results,
     metrics: Sequence[str],
     x: str,
@@ -507,7 +563,9 @@ def _draw_panel(
 
     Metrics after the first get thin lines. Confidence intervals are bands, or a few error bars per
     curve if there are many algorithms. With ``log=None``, the values decide on the scale.
+    ``places`` has the names of the results for each of the axes, which share their scales.
     """
+    axes = next(iter(places))
     main_metric = metrics[0]
     x_metric, _ = axis_metric(x)
     without_axis = [name for name in results if x_metric not in results[name]]
@@ -536,7 +594,29 @@ def _draw_panel(
     if x_metric == "bytes" and has_unequal_traffic(results):
         axes.set_xscale("log", nonpositive="mask")
 
-    has_bands = len(results) <= MOST_WITH_BANDS
+    has_bands = max(map(len, places.values())) <= MOST_WITH_BANDS
+    for panel, group in places.items():
+        own = [curve for curve in curves if curve.algorithm in group]
+        _draw_curves(panel, own, main_metric, line_styles, log_floor, notes, has_bands=has_bands)
+
+    if log_floor is not None:
+        format_log_axis(axes, log_floor)
+    if "consensus" in main_metric:
+        notes.append("A lower consensus distance means closer workers, not a better model.")
+    if "accuracy" in main_metric:
+        _format_accuracy_axis(axes, curves, notes)
+
+
+def _draw_curves(
+    axes: Axes,
+    curves: Sequence[_Curve],
+    main_metric: str,
+    line_styles: Mapping[str, Mapping[str, Any]],
+    log_floor: float | None,
+    notes: list[str],
+    *,
+    has_bands: bool,
+) -> None:
     for number, curve in enumerate(curves, start=1):
         is_main = curve.metric == main_metric
         style = dict(line_styles[curve.algorithm])
@@ -566,13 +646,6 @@ def _draw_panel(
                 color=style["color"],
                 linewidth=_THIN,
             )
-
-    if log_floor is not None:
-        format_log_axis(axes, log_floor)
-    if "consensus" in main_metric:
-        notes.append("A lower consensus distance means closer workers, not a better model.")
-    if "accuracy" in main_metric:
-        _format_accuracy_axis(axes, curves, notes)
 
 
 def _between_averages(curve: _Curve, floor: float, notes: list[str]) -> _Curve:

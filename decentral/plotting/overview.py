@@ -25,6 +25,7 @@ from decentral.plotting.metrics import (
     marked_styles,
     overview_panels,
     seeds_note,
+    separate_lines,
 )
 from decentral.plotting.network import draw_networks, drawn_graph
 from decentral.plotting.style import SILVER, colors
@@ -90,19 +91,18 @@ def overview_figure(results: Comparison, title: str) -> Figure:
             _draw_timelines(figure, next(cells), timelines, graph)
 
         curve_axes = [figure.add_subplot(next(cells)) for _ in panels]
-        line_styles = marked_styles(results.keys(), highlight=None)
+        arrangement = separate_lines(results.keys(), {}, highlight=None)
+        line_styles = marked_styles(arrangement)
         options = plot_options(results)
         remarks = draw_panels(curve_axes, results.metrics, panels, line_styles, **options)
-        footnote = [seeds_note(results.metrics)]
+        footnote = [seeds_note(results.metrics, len(results))]
         for axes, notes in zip(curve_axes, remarks, strict=True):
             _add_caption(axes, [note for note in notes if note != MIRROR_NOTE])
             if MIRROR_NOTE in notes:
                 footnote.append(MIRROR_NOTE)
         if has_throughput:
             _draw_throughput(results, figure.add_subplot(next(cells)))
-        handles = legend_handles(
-            results.metrics, panels, {}, line_styles, options["sampled_workers"]
-        )
+        handles = legend_handles(arrangement, panels, line_styles, options["sampled_workers"])
         add_legend_and_notes(figure, handles, footnote, title, venue=None, users_axes=None)
     return figure
 

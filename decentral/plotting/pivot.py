@@ -10,19 +10,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral._internal.units import Unit
-from decentral.analysis.names import proper_name
 from decentral.analysis.tables import Value, finite_mean, heading_with_unit, unit_of
 from decentral.errors import InvalidInput
-from decentral.plotting.canvas import lower_end, panels_on
+from decentral.plotting.canvas import lower_end, panels_on, shared_panels
 from decentral.plotting.metrics import (
+    LONG_HANDLES,
     MIRROR_NOTE,
     add_legend_and_notes,
     format_log_axis,
     log_axis,
     marked_styles,
 )
-from decentral.plotting.style import INK, LINES, STYLE, paper_style
+from decentral.plotting.style import INK, STYLE, paper_style
 from decentral.results.pivot import DIVERGED, Pivot
+from decentral.results.selection import Arrangement, value_labels
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -34,17 +35,16 @@ _BELOW = "below the axis"
 _MARKS = {_MISSED: ("x", 1.03), DIVERGED: ("^", 1.03), _EARLY: ("<", 0.0), _BELOW: ("v", 0.0)}
 """The marker of each kind of result that has no place on the axis, and its relative height."""
 _MARK_STYLE: dict[str, Any] = {"linestyle": "", "markersize": 5, "markerfacecolor": "white"}
-_FILLS = ("full", "none", "left", "right", "bottom", "top")
 _LABEL_CHARACTERS = 28
 
 
 def pivot_figure(
     pivot: Pivot,
+    arrangement: Arrangement,
     *,
     title: str,
     log: bool | None,
     venue: str | None,
-    highlight: str | None,
     ax: Axes | Sequence[Axes] | None,
 ) -> Figure:
     """Draw means with their intervals. The options are those of ``Comparison.plot``."""
@@ -59,28 +59,38 @@ def pivot_figure(
     lows = lower_end(means, half_widths, is_log=is_log)
 
     size_in, settings = ((5.2, 3.9), STYLE) if venue is None else paper_style(venue, height=0.7)
-    settings = settings | {"legend.handlelength": 2.8}  # A marker must not hide all dashes.
-    with panels_on(ax, 1, size_in, settings=settings) as (figure, (axes,)):
-        axes.set_yscale("log" if is_log else "linear")
-        x = _draw_setting_axis(axes, pivot)
-        line_styles = _line_styles(pivot, highlight)
-        handles = []
-        for row, (series, style) in enumerate(zip(pivot.series, line_styles, strict=True)):
-            # A line connects the values that were run, and a marked result interrupts it.
-            was_run = np.array([cell is not None for cell in series.cells])
-            axes.plot(x[was_run], means[row, was_run], **style)
-            highs = means[row] + half_widths[row]
-            axes.vlines(x, lows[row], highs, color=style["color"], linewidth=1.0)
-            if was_run.any():  # For example, all-reduce has no exchanges.
-                handles.append(Line2D([], [], label=series.label, **style))
-        _draw_marks(axes, x, marks, [style["color"] for style in line_styles])
+    settings = settings | LONG_HANDLES
+    if "" in arrangement.panels:
+        frame = panels_on(ax, 1, size_in, settings=settings)
+    else:
+        frame = shared_panels(ax, list(arrangement.panels), venue, settings)
+    line_styles = marked_styles(arrangement)
+    heading = _capitalized(heading_with_unit(pivot.column, unit))
+    with frame as (figure, panels):
+        entries = {}
+        for axes, names in zip(panels, arrangement.panels.values(), strict=True):
+            axes.set_yscale("log" if is_log else "linear")
+            axes.set_ylabel(textwrap.fill(heading, _LABEL_CHARACTERS))
+            x = _draw_setting_axis(axes, pivot)
+            rows = {row: series for row, series in enumerate(pivot.series) if series.name in names}
+            for row, series in rows.items():
+                style = line_styles[series.name]
+                # A line connects the values that were run, and a marked result interrupts it.
+                was_run = np.array([cell is not None for cell in series.cells])
+                axes.plot(x[was_run], means[row, was_run], **style)
+                highs = means[row] + half_widths[row]
+                axes.vlines(x, lows[row], highs, color=style["color"], linewidth=1.0)
+                if was_run.any():  # For example, all-reduce has no exchanges.
+                    entries[arrangement.lines[series.name]] = style
+            colors = [line_styles[series.name]["color"] for series in rows.values()]
+            _draw_marks(axes, x, marks[list(rows)], colors)
+        axes = panels[0]
+        handles = [Line2D([], [], label=line.label, **style) for line, style in entries.items()]
         handles += [
             Line2D([], [], label=mark, marker=marker, color=INK, **_MARK_STYLE)
             for mark, (marker, _) in _MARKS.items()
             if mark in marks
         ]
-        heading = _capitalized(heading_with_unit(pivot.column, unit))
-        axes.set_ylabel(textwrap.fill(heading, _LABEL_CHARACTERS))
         notes = [f"{_capitalized(note)}." for note in pivot.caption]
         if is_log:
             format_log_axis(axes, axes.get_ylim()[0])
@@ -143,28 +153,6 @@ def _draw_marks(axes: Axes, x: np.ndarray, marks: np.ndarray, colors: Sequence[s
             )
 
 
-def _line_styles(pivot: Pivot, highlight: str | None) -> list[dict[str, Any]]:
-    """Give each method a color, and each combination of the other settings a line style."""
-    methods = {series.method for series in pivot.series}
-    variants = list(dict.fromkeys(str(series.others) for series in pivot.series))
-    shows_variants = len(methods) > 1 and 1 < len(variants) <= len(LINES)
-    names = [
-        series.method if shows_variants or len(variants) == 1 else series.label
-        for series in pivot.series
-    ]
-    if highlight is not None:
-        highlight = next(
-            (name for name in names if proper_name(name) == proper_name(highlight)), highlight
-        )
-    style_of = marked_styles(names, highlight)
-    line_styles = [dict(style_of[name]) for name in names]
-    if shows_variants:
-        for style, series in zip(line_styles, pivot.series, strict=True):
-            variant = variants.index(str(series.others))
-            style |= {"linestyle": LINES[variant], "fillstyle": _FILLS[variant], "markersize": 6}
-    return line_styles
-
-
 def _draw_setting_axis(axes: Axes, pivot: Pivot) -> np.ndarray:
     """Put a tick at each value of the setting, and return the positions of the ticks."""
     x = np.arange(len(pivot.values), dtype=float)
@@ -177,7 +165,7 @@ def _draw_setting_axis(axes: Axes, pivot: Pivot) -> np.ndarray:
     scale = axes.xaxis.get_transform()
     places = scale.transform(x)
     span = np.ptp(places) or 1.0
-    labels = pivot.value_labels
+    labels = value_labels(pivot.values)
     axes.set_xticks(x, labels)
     axes.set_xticks([], minor=True)
     axes.set_xlim(*scale.inverted().transform(places[[0, -1]] + span * np.array([-0.06, 0.06])))

@@ -310,7 +310,7 @@ class FiniteSum(Problem):
         return program_digest(program) + str(settings)
 
     def _forget(self) -> None:
-        forget(self, "digest", "computation_digest", "_workload")
+        forget(self, "digest", "_data_digest", "computation_digest", "_workload")
         # An optimum can take seconds, so it is kept as long as the traced loss is the same.
         if "_solved_digest" in vars(self) and vars(self)["_solved_digest"] != self.digest:
             forget(self, "_minimizer", "_at_equal_rates", "_solved_digest")

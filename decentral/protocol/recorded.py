@@ -128,7 +128,10 @@ class Recorded:
             unused = {"exchange", "push"} - used
             patterns = tuple(name for name in requirements.patterns if name not in unused)
             requirements = dataclasses.replace(requirements, patterns=patterns)
-        return Environment(topology, rate, unit_s, requirements, costs=costs)
+        clients = trace.seed_runs[0].sampled_clients
+        return Environment(
+            topology, rate, unit_s, requirements, costs=costs, sampled_clients=clients
+        )
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Return the replayed events as a trace, up to the stopping condition.

@@ -213,6 +213,29 @@ def as_stop(value: object) -> AnyStop:
     return value
 
 
+def end_of(stop: AnyStop) -> float:
+    """Return the number of seconds, gradients or other units at which a run stops."""
+    (end,) = vars(stop).values()
+    return end
+
+
+def stop_of(fields: Mapping[str, float]) -> AnyStop:
+    """Return the stopping condition that ``vars`` describes, such as ``{"time_s": 40.0}``."""
+    (stop,) = (cls(*fields.values()) for cls in STOPS.values() if cls.__match_args__ == (*fields,))  # type: ignore[arg-type]
+    return stop
+
+
+def table_of_stop(stop: AnyStop) -> dict[str, str | float]:
+    """Return the ``[stop]`` table of a spec."""
+    kind = next(kind for kind, cls in STOPS.items() if isinstance(stop, cls))
+    return {"kind": kind, **vars(stop)}
+
+
+def with_end(stop: AnyStop, end: float) -> AnyStop:
+    """Return a stopping condition in the same unit, with another end."""
+    return type(stop)(end)  # type: ignore[arg-type]
+
+
 STOPS = {
     "time": StopAtTime,
     "gradients": StopAtGradients,

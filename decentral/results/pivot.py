@@ -6,12 +6,12 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from decentral._internal.config.overrides import SHORT
 from decentral.analysis.names import name_with_settings, proper_name, setting_label
 from decentral.analysis.tables import Column, TableFormat, Value, column_of, comparison_table
-from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.errors import Conflict
 from decentral.results import table as summary
 from decentral.results.result import Result
+from decentral.results.selection import distinct, require_setting, value_labels
 
 DIVERGED = "diverged"
 
@@ -21,14 +21,12 @@ class Series:
     """The results of one method that differ only in one setting.
 
     Attributes:
-        method: The name of the method.
-        others: The values of the other settings.
-        label: The text that names the series in a table or a legend.
+        name: The name of one of the results.
+        label: The text that names the series in a table.
         cells: The cell at each value of the setting, which is None if that value was not run.
     """
 
-    method: str
-    others: Mapping[str, Any]
+    name: str
     label: str
     cells: list[Value]
 
@@ -62,31 +60,11 @@ class Pivot:
         rows = {series.label: dict(zip(keys, series.cells, strict=True)) for series in self.series}
         if is_raw:
             return comparison_table(rows, format)
-        columns = dict(zip(keys, map(Column, self.value_labels), strict=True))
+        columns = dict(zip(keys, map(Column, value_labels(self.values)), strict=True))
         text = comparison_table(
             rows, format, first=self.setting, columns=columns, title=self.column
         )
         return summary.with_notes(text, self.notes, format, timed)
-
-    @property
-    def value_labels(self) -> list[str]:
-        """The values as text, with at most four digits if that tells them apart."""
-        short = [f"{value:.4g}" if type(value) is float else str(value) for value in self.values]
-        return short if len(set(short)) == len(short) else list(map(str, self.values))
-
-
-def setting_named(results: Sequence[Result], against: str) -> str | None:
-    """Return the key of the setting that ``against`` stands for, or None if there is none."""
-    keys = [key for result in results for key in result.settings]
-    # A sweep stores the keys of algorithms without their prefix.
-    names = [against, against.removeprefix("algorithm.")]
-    names += [against.removeprefix(f"algorithm.{result.method}.") for result in results]
-    names += [SHORT[name] for name in names if name in SHORT]
-    # Tables and figures print shorter forms, such as "n" and "workers" for "topology.n".
-    printed = {key for key in keys if against in (key.rpartition(".")[2], setting_label(key))}
-    if len(printed) == 1:
-        names += printed
-    return next((name for name in names if name in keys), None)
 
 
 def pivot(
@@ -101,14 +79,10 @@ def pivot(
 
     A *raw* cell has a number or None, whereas other cells may have text such as "not reached".
     """
-    setting = setting_named(results, against)
-    if setting is None:
-        keys = {key for result in results for key in result.settings}
-        advice = suggest(against, keys) if keys else "Join results with decentral.concat first."
-        raise InvalidInput("against", against, "a setting of these results", advice)
+    setting = require_setting("against", against, results)
     rows = summary.rows_of([result for result in results if setting in result.settings], is_raw)
     key = _key_of(quantity, results, rows, names)
-    values = _distinct([row.result.settings[setting] for row in rows])
+    values = distinct([row.result.settings[setting] for row in rows])
     series: dict[str, Series] = {}
     for position, value in enumerate(values):
         rivals = [row for row in rows if row.result.settings[setting] == value]
@@ -124,7 +98,7 @@ def pivot(
                     "with a further setting, by joining their folders with decentral.concat.",
                 )
             labels.add(label)
-            series.setdefault(label, Series(result.method, others, label, [None] * len(values)))
+            series.setdefault(label, Series(result.name, label, [None] * len(values)))
             series[label].cells[position] = cell
     has_means = any(isinstance(cell, Mapping) for line in series.values() for cell in line.cells)
     caption = [next(summary.seed_notes(rows))] if has_means else []
@@ -155,12 +129,6 @@ def _key_of(
     settings = {key for result in results for key in result.settings}
     main_key = next(key for key in candidates if key in keys and key not in settings)
     return summary.of_workers(main_key, rows)
-
-
-def _distinct(values: Sequence[Any]) -> list[Any]:
-    # The value of a swept key may be a list or a table, which cannot be hashed.
-    distinct = [value for position, value in enumerate(values) if values.index(value) == position]
-    return sorted(distinct) if all(type(value) in (int, float) for value in distinct) else distinct
 
 
 def _cells_of(rows: Sequence[summary.Row], key: str, is_raw: bool) -> list[Value]:

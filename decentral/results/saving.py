@@ -9,19 +9,21 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from decentral._internal import ranks
 from decentral.errors import Conflict
-from decentral.results import folder as folders
-from decentral.results.writer import (
+from decentral.storage import folder as folders
+from decentral.storage.manifest import SAVED, Manifest
+from decentral.storage.provenance import software
+from decentral.storage.writer import (
     NOT_RUNNABLE,
     RunWriter,
     event_entries,
     locked_for_job,
-    new_manifest,
 )
 
 
@@ -54,19 +56,23 @@ def save_results(
         (trace.seed_runs[0].labels for trace in traces.values() if trace is not None), ()
     )
     trace_hashes = {name: infos[name].get("trace_hash", ()) for name in traces}
-    manifest = new_manifest(
-        Path(out).resolve().name,
+    manifest = Manifest.new(
+        name=Path(out).resolve().name,
         device=False,
-        kind=folders.SAVED,
+        kind=SAVED,
         **event_entries(results[0].seeds, trace_names, trace_hashes, node_labels or ()),
         warnings=[text for result in results for text in result.warnings],
         titles={name: title for title, name in file_names.items()},
     )
-    origins = {result.name: result.place.step_size_origin for result in results if result.place}
-    if origins:
-        manifest["steps"] = origins
+    for result in results:
+        manifest.computed_by[result.name] = software_of(result)
+        if result.place and result.place.step_size_origin:
+            manifest.steps[result.name] = result.place.step_size_origin
     tuning = _tuning_of(results)
-    with _replacing_run(Path(out), overwrite) as path, RunWriter.create(path, manifest) as writer:
+    with (
+        _replacing_run(Path(out), manifest, overwrite) as path,
+        RunWriter.create(path, manifest) as writer,
+    ):
         if tuning and ranks.is_first():
             folders.write_json(writer.claim("tuning.json"), tuning)
         if tuned_spec and ranks.is_first():
@@ -82,8 +88,14 @@ def save_results(
     return Path(out)
 
 
+def software_of(result: Any) -> list[dict[str, Any]]:
+    """Return the ``versions`` and the ``package_hash`` of all that has computed a result."""
+    place = result.place
+    return place.run.manifest.software_of(place.algorithm) if place else [dict(software())]
+
+
 @contextlib.contextmanager
-def _replacing_run(out: Path, overwrite: bool) -> Iterator[Path]:
+def _replacing_run(out: Path, manifest: Manifest, overwrite: bool) -> Iterator[Path]:
     """Yield a free folder, whose run is in ``out`` if the block succeeds."""
     ranks.barrier("the creation of a run folder")
     if not ranks.on_first(lambda: folders.require_free(out, overwrite), "the saving of a run"):
@@ -91,6 +103,7 @@ def _replacing_run(out: Path, overwrite: bool) -> Iterator[Path]:
         return
     replacement = out / folders.REPLACEMENT
     discard = ranks.first_only(folders.discard)
+    mark_moving = partial(dataclasses.replace(manifest, identities={}).write, out)
     with locked_for_job(out):
         discard(replacement)  # A killed process may have left one.
         try:
@@ -98,7 +111,9 @@ def _replacing_run(out: Path, overwrite: bool) -> Iterator[Path]:
         except BaseException:
             discard(replacement)
             raise
-        ranks.on_first(lambda: folders.replace_run(out, replacement), "the saving of a run")
+        ranks.on_first(
+            lambda: folders.replace_run(out, replacement, mark_moving), "the saving of a run"
+        )
 
 
 def _tuning_of(results: Sequence[Any]) -> dict[str, Any]:
@@ -136,7 +151,7 @@ def _check_savable(results: Sequence[Any], out: str | os.PathLike) -> None:
         raise Conflict("seeds", message, seeds)
 
 
-def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
+def _description(manifest: Manifest, results: Sequence[Any]) -> bytes:
     """Return a ``spec.toml`` that describes saved results but cannot be run."""
     import tomli_w
 
@@ -145,7 +160,7 @@ def _description(manifest: Mapping[str, Any], results: Sequence[Any]) -> bytes:
     if first.info.get("workers"):
         topology["n"] = first.info["workers"]
     tables = {
-        "name": manifest["name"],
+        "name": manifest.name,
         "seeds": len(first.seeds),
         "topology": topology,
         "problem": {"description": first.problem},

@@ -51,8 +51,10 @@ from decentral.analysis.tables import (
     wrapped,
 )
 from decentral.errors import Conflict, InvalidInput, printable, suggest
-from decentral.results.folder import SAVED
 from decentral.results.result import Result
+from decentral.results.saving import software_of
+from decentral.storage.manifest import SAVED, Manifest
+from decentral.storage.provenance import distinct
 
 MAX_COLUMNS = 6
 """The number of columns, including the names, up to which a default table gets optional ones."""
@@ -202,6 +204,7 @@ def table(
         notes += _tuned_notes(rows, names, shown_keys)
     notes += result_notes(rows, names, shown_keys)
     notes += _traffic_notes(rows, names)
+    notes += _version_notes(results)
     return with_notes(text, notes, format, results if hours else ())
 
 
@@ -347,7 +350,7 @@ def rows_of(results: Sequence[Result], is_raw: bool) -> list[Row]:
     # Problems are compared by their tables in the specs, else as objects, and else by their hashes,
     # which depend on the version of JAX. Folders of the kind SAVED come from Python objects, and
     # have no such spec.
-    have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
+    have_specs = all(run and run.manifest.kind != SAVED for run in runs)
     have_problem_objects = all(
         result.session and result.session.setup.problems for result in results
     )
@@ -388,8 +391,8 @@ def _events_id(result: Result) -> list[str]:
     if result.place is None:
         return list(result.info.get("trace_hash", [result.name]))
     run = result.place.run
-    trace_name = run.manifest.get("trace", {}).get(result.place.algorithm)
-    hashes = run.manifest.get("trace_hash", {}).get(trace_name)
+    trace_name = run.manifest.trace.get(result.place.algorithm, "")
+    hashes = run.manifest.trace_hash.get(trace_name)
     return list(hashes) if hashes else [str(run.path), result.place.algorithm]
 
 
@@ -860,12 +863,31 @@ def _listed(some: Sequence[Result], results: Sequence[Result], names: Mapping[st
     return ", ".join(dict.fromkeys(labels))
 
 
+def _version_notes(results: Sequence[Result]) -> list[str]:
+    """Return a note if the results were not all computed by the same code and libraries."""
+    used = distinct(*map(software_of, results))
+    versions = {
+        package: dict.fromkeys(filter(None, (each["versions"].get(package) for each in used)))
+        for each in used
+        for package in each["versions"]
+    }
+    differing = [
+        f"{package} {' and '.join(numbers)}"
+        for package, numbers in versions.items()
+        if len(numbers) > 1
+    ]
+    hashes = dict.fromkeys(str(each["package_hash"])[:8] for each in used)
+    if not differing and len(hashes) > 1:
+        differing = [f"decentral with the hashes {' and '.join(hashes)}"]
+    return [f"computed by different versions: {', '.join(differing)}"] if differing else []
+
+
 def _tuning_hours(result: Result) -> float:
     """Return the wall time in hours that was spent on tuning a result's hyperparameters."""
     place = result.place
     if place is None:
         return 0.0
-    return place.run.manifest.get("tuning_wall_s", {}).get(place.algorithm, 0.0) / 3600
+    return place.run.manifest.tuning_wall_s.get(place.algorithm, 0.0) / 3600
 
 
 def _wall_time_note(results: Sequence[Result]) -> str:
@@ -873,10 +895,8 @@ def _wall_time_note(results: Sequence[Result]) -> str:
     unknown = [result.name for result in results if not result.wall_s]
     if unknown:
         return f"compute: the wall time is unknown for {', '.join(unknown)}"
-    manifests = [result.place.run.manifest if result.place else {} for result in results]
-    devices = dict.fromkeys(
-        str(manifest.get("device", {}).get("kind", "?")) for manifest in manifests
-    )
+    manifests = [result.place.run.manifest if result.place else Manifest() for result in results]
+    devices = dict.fromkeys(str(manifest.device.get("kind", "?")) for manifest in manifests)
     tuning_hours = sum(map(_tuning_hours, results))
     total_hours = tuning_hours + sum(sum(result.wall_s.values()) / 3600 for result in results)
     note = f"compute: {total_hours:.3g} hours on {', '.join(devices)}"

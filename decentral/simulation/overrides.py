@@ -176,8 +176,8 @@ class _WatchedProgram(Program):
     methods: Collection[str]
     results: dict[str, Any]
 
-    def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
-        wrapped = super().algorithm_of(context, seed_index, worker, kind)
+    def algorithm_of(self, *arguments: Any, **keywords: Any) -> Any:
+        wrapped = super().algorithm_of(*arguments, **keywords)
         algorithm = wrapped if self.model_state is None else wrapped.algorithm
         for method in self.methods:
             _watch(algorithm, method, self.results)

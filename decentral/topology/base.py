@@ -31,10 +31,10 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.topology import spectra
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.nodes import (
-    REORDERED,
     Workers,
     edge_values,
     in_worker_order,
+    listed_order,
     network_of,
     of_family,
     read_graph,
@@ -72,7 +72,7 @@ class Topology(Workers):
             optimizes them again within the bandwidth limits.
         has_own_rates: Whether a run uses the edge rates as they are, unless its protocol is given
             a rate. With False, they are only proportions, and the algorithm chooses their total.
-        is_reordered: Whether the order of the workers differs from that of ``list(graph)``.
+        listed_order: The position of each worker in ``list(graph)``, if its nodes were sorted.
 
     Raises:
         InvalidInput: The edges do not have the format above, a rate is negative or not finite, or
@@ -97,7 +97,7 @@ class Topology(Workers):
     network: nx.Graph | Mapping | str | None = None
     rates_are_optimal: bool = False
     has_own_rates: bool = True
-    is_reordered: bool = False
+    listed_order: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         self._check_and_freeze("edges")
@@ -241,7 +241,7 @@ class Topology(Workers):
             shares,
             labels,
             network_of(graph),
-            is_reordered=REORDERED in graph.graph,
+            listed_order=listed_order(graph),
             rates_are_optimal=rates == "optimal",
             has_own_rates=rate is not None or own_rates is not None,
         )

@@ -15,10 +15,10 @@ from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
 from decentral.topology.nodes import (
-    REORDERED,
     Workers,
     edge_values,
     in_worker_order,
+    listed_order,
     network_of,
     of_family,
     read_graph,
@@ -45,7 +45,7 @@ class DirectedTopology(Workers):
             See :class:`Topology`.
         arc_rates: The attribute ``rate`` of each arc, shape ``(A,)``, or None. If the graph is
             treated as undirected, an edge has the mean rate of its two arcs.
-        is_reordered: Whether the order of the workers differs from that of ``list(graph)``.
+        listed_order: The position of each worker in ``list(graph)``, if its nodes were sorted.
 
     Raises:
         InvalidInput: The arcs do not have the format above, or some workers cannot reach others.
@@ -57,7 +57,7 @@ class DirectedTopology(Workers):
     labels: tuple[Hashable, ...] = ()
     network: nx.Graph | Mapping | str | None = None
     arc_rates: np.ndarray | None = None
-    is_reordered: bool = False
+    listed_order: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         self._check_and_freeze("arcs")
@@ -97,7 +97,7 @@ class DirectedTopology(Workers):
             labels,
             network_of(graph),
             rates,
-            is_reordered=REORDERED in graph.graph,
+            listed_order=listed_order(graph),
         )
 
     @property
@@ -141,7 +141,7 @@ class DirectedTopology(Workers):
             _, edge = np.unique(np.sort(self.arcs) @ [self.n, 1], return_inverse=True)
             topology = topology.with_edge_rates(np.bincount(edge, self.arc_rates) / 2)
         return dataclasses.replace(
-            topology, labels=self.labels, is_reordered=self.is_reordered, network=self.network
+            topology, labels=self.labels, listed_order=self.listed_order, network=self.network
         )
 
     def column_stochastic(self) -> sp.csr_matrix:

@@ -182,7 +182,8 @@ def is_number(node: Hashable) -> bool:
 def in_worker_order(graph: GraphT) -> GraphT:
     """Return a graph whose nodes are sorted by value if all are numbers, such as 3 or "3".
 
-    If that changes their order, the result has the attribute ``REORDERED``.
+    If that changes their order, the attribute ``REORDERED`` of the result lists the position of
+    each node in ``list(graph)``.
     """
     if not all(map(is_number, graph)):
         return graph
@@ -190,8 +191,17 @@ def in_worker_order(graph: GraphT) -> GraphT:
     if nodes == list(graph):
         return graph
     ordered = nx.compose(nx.empty_graph(nodes, type(graph)), graph)
-    ordered.graph[REORDERED] = True
+    positions = {node: position for position, node in enumerate(graph)}
+    ordered.graph[REORDERED] = [positions[node] for node in nodes]
     return cast(GraphT, ordered)
+
+
+def listed_order(graph: nx.Graph) -> tuple[int, ...]:
+    """Return the position of each sorted node in the user's ``list(graph)``, if that differed."""
+    positions = graph.graph.get(REORDERED)
+    # The attribute may come from a file, or from a graph of which this is only a part.
+    names = list(map(str, positions)) if isinstance(positions, list) else []
+    return tuple(map(int, names)) if sorted(names) == sorted(map(str, range(len(graph)))) else ()
 
 
 def of_family(graph: GraphT) -> GraphT:

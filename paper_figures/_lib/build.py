@@ -22,7 +22,7 @@ from decentral.errors import InvalidInput, suggest
 from decentral.experiment.interrupt import interruptible
 from decentral.experiment.launchers import launcher_from, run_tasks
 from decentral.plotting.style import save_figure
-from decentral.results import folder as folders
+from decentral.storage import folder as folders
 from paper_figures._lib.claims import Claim
 from paper_figures._lib.claims_table import (
     ClaimsByScript,

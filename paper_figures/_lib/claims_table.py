@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from decentral.results import folder as folders
+from decentral.storage import folder as folders
 from paper_figures._lib.claims import (
     AFTER_THE_RESULT,
     TIERS,

@@ -14,9 +14,10 @@ from pathlib import Path
 
 from decentral._internal.config.overrides import read_tables
 from decentral.errors import Conflict, InvalidInput, RunFailed
-from decentral.results import folder as folders
-from decentral.results import provenance
 from decentral.results.result import RunFolder
+from decentral.storage import folder as folders
+from decentral.storage import provenance
+from decentral.storage.manifest import Manifest
 from paper_figures._lib.stored import TABLES, StoredRun
 
 OUTDATED = "outdated"
@@ -101,19 +102,18 @@ class Experiment:
         from decentral.experiment.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
-        if not (path / "manifest.json").is_file():
+        if not (path / folders.MANIFEST).is_file():
             return ""
         try:
-            manifest = folders.read_manifest(path)
+            manifest = Manifest.read(path)
         except InvalidInput:
             return "its manifest cannot be read"
-        current_hash = provenance.code_hash(provenance.PACKAGE)
-        if any(
-            start.get("package_hash") != current_hash
-            for start in (manifest, *manifest.get("resumed", ()))
+        if (
+            manifest.package_hash != provenance.code_hash(provenance.PACKAGE)
+            or manifest.mixes_versions
         ):
             return "it was made by other code"
-        if manifest.get("source_hash") != source_hash(self.load_spec(smoke=smoke)):
+        if manifest.source_hash != source_hash(self.load_spec(smoke=smoke)):
             return f"it was made from another version of {self.spec}"
         return ""
 
@@ -182,7 +182,7 @@ class Experiment:
         if not self._is_usable(run):
             raise RunFailed(_failure_of(run))
         if self.stored and not smoke:
-            cpu_s = None if run.manifest.get("resumed") else round(time.process_time() - start_s)
+            cpu_s = None if run.manifest.resumed else round(time.process_time() - start_s)
             StoredRun.of(run, self.stored, self.spec_hash, cpu_s).write(self.table)
 
     def _is_usable(self, run: RunFolder) -> bool:
@@ -200,10 +200,8 @@ def _has_diverged(run: RunFolder) -> bool:
 def _failure_of(run: RunFolder) -> str:
     manifest = run.manifest
     if run.finished:
-        return " ".join(["An algorithm has diverged.", *manifest["warnings"]])
-    return (
-        f"It has not finished (status: {manifest.get('status')}, error: {manifest.get('error')})."
-    )
+        return " ".join(["An algorithm has diverged.", *manifest.warnings])
+    return f"It has not finished (status: {manifest.status}, error: {manifest.error})."
 
 
 class Runs:

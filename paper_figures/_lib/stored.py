@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from decentral.results import folder as folders
 from decentral.results.result import RunFolder
+from decentral.storage import folder as folders
 
 TABLES = Path(__file__).resolve().parents[1] / "results"
 """The folder of the tables, with one JSON file per experiment."""

@@ -28,7 +28,7 @@ STORED = (
 )
 TUNED_WORKERS = 32
 TUNING = (
-    "tune.seeds=1",
+    "tune.seeds=[5]",
     "tune.problem.validation_fraction=0.1",
     "tune.algorithm.optimizer.learning_rate=[0.04,0.08,0.16,0.32]",
     "tune.algorithm.all-reduce.optimizer.learning_rate=[0.08,0.16,0.32,0.64]",

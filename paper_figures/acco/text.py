@@ -9,7 +9,7 @@ from matplotlib.ticker import EngFormatter
 
 from decentral.errors import Conflict
 from decentral.plotting.canvas import canvas
-from decentral.results.folder import write_bytes
+from decentral.storage.folder import write_bytes
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import (
     above,

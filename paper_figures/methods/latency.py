@@ -33,7 +33,7 @@ POISSON = decentral.Poisson(exchanges_per_time_unit=1.0)
 TUNED_A2CID2 = "A2CiD2 with our tuned momentum"
 DIRECTED_RFAST = "R-FAST with our directed weights"
 SEEDS = [0, 1, 2, 3, 4]
-TUNING_SEEDS = [5, 6, 7]  # A search uses the seeds that follow the reported ones.
+TUNING_SEEDS = [5, 6, 7]
 SEARCH = {"auto": True, "A2CiD2.momentum_time_factor": [1.0]}
 
 
@@ -302,7 +302,7 @@ def rows_at(point, methods, search=SEARCH, folder=FOLDER):
         point,
         methods,
         seeds=SEEDS,
-        tune=search | {"metric": ERROR, "seeds": len(TUNING_SEEDS)},
+        tune=search | {"metric": ERROR, "seeds": TUNING_SEEDS},
         # An interrupted study continues its searches from this folder.
         out=f"{folder}/{point.partition}-{point.latency_factor:.3g}-{point.transfer_s or 0}",
     )

@@ -27,7 +27,7 @@ from tests.helpers.pipelines import rows as rows_of
 
 RECORDED = dict(np.load(ENGINE))
 TICKS = 40
-LOCK_STEP = Pipeline(forward=1, backward=1, reconstruct=0, turn=1)
+LOCK_STEP = Pipeline(forward=1, backward=1, reconstruct=0, turn=1, streams=2)
 ONE_BY_ONE = Pipeline(schedule="backprop")
 NESTEROV = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "nesterov": True}
 ENGINE_MODES = {

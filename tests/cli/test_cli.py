@@ -26,7 +26,7 @@ from decentral.cli import doctor, trial_training
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
 from decentral.experiment import run as running
-from decentral.results.provenance import provenance
+from decentral.storage.provenance import provenance
 from decentral.topology import named
 from decentral.trace.trace import Trace
 
@@ -239,7 +239,9 @@ def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
     output = decentral("resume", "here")
     assert output.status == 0
     assert "run folder  here" in output.out
-    rejected(decentral("resume", "here"), "--stop")
+    again = decentral("resume", "here")
+    assert (again.status, "Reused from here" in again.err) == (0, True)
+    assert "Computing" not in again.err
 
 
 @pytest.mark.slow
@@ -707,7 +709,7 @@ def test_doctor_reports_a_gpu_that_jax_does_not_use(decentral, monkeypatch, with
 def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_training):
     real = provenance(None)
     real["versions"] |= {"jaxlib": version}
-    monkeypatch.setattr("decentral.results.provenance.provenance", lambda command: real)
+    monkeypatch.setattr("decentral.storage.provenance.provenance", lambda command: real)
     output = decentral("doctor")
     assert output.status == 1
     assert f"FAULT: {version} {doctor.FAULTY[version]}" in output.out

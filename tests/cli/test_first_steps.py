@@ -70,9 +70,9 @@ def test_a_wide_interval_stays_above_the_bottom_of_a_log_axis():
     "text",
     [
         "x,y\n1,a\n2\n",
-        ",x,y\n0,1,a\n1,2,b\n",
+        "x,,y\n0,1,a\n1,2,b\n",
         "x,y\n1,a\n2,NaN\n",
-        "x,y\n1,a\nnan,b\n",
+        "x,y\n1,a\ninf,b\n",
         "x,y\nred,a\n2,b\n",
         "0.5,a\n1.5,b\n2.5,a\n",
     ],

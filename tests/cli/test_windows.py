@@ -6,6 +6,7 @@ import os
 import sys
 from pathlib import Path
 
+import filelock
 import networkx as nx
 import psutil
 import pytest
@@ -88,12 +89,20 @@ def test_no_open_file_is_deleted_or_replaced(monkeypatch):
     def refusing_open_files(function):
         def call(*paths, **options):
             open_paths = {file.path for file in psutil.Process().open_files()}
-            assert open_paths.isdisjoint(map(os.path.realpath, paths)), paths
+            if not open_paths.isdisjoint(map(os.path.realpath, paths)):
+                assert Path(paths[0]).name == "lock", paths
+                raise PermissionError(paths)
             return function(*paths, **options)
 
         return call
 
-    monkeypatch.setitem(sys.modules, "fcntl", None)
+    def release_as_on_windows(lock, release=filelock.FileLock.release, **options):
+        was_locked = lock.is_locked
+        release(lock, **options)
+        if was_locked:
+            Path(lock.lock_file).unlink(missing_ok=True)
+
+    monkeypatch.setattr(filelock.FileLock, "release", release_as_on_windows)
     for name in ("unlink", "replace"):
         monkeypatch.setattr(os, name, refusing_open_files(getattr(os, name)))
     Path("tiny.toml").write_text(SPEC, "utf-16")

@@ -211,9 +211,9 @@ def test_recorded_files(tmp_path, form):
     ("text", "rejected"),
     [
         ("1.0\n-2.0\n", raises_invalid("cluster.compute.path", 1, 0, got=-2.0)),
-        ("1.0,2.0\n3.0,\n", raises_invalid("cluster.compute.path", 1, got=float("nan"))),
+        ("1.0,2.0\n3.0,\n", raises_invalid("cluster.compute.path", "Line 2", "column 2")),
         ("1.0,2.0\n3.0\n", raises_invalid("cluster.compute.path", "log.csv")),
-        ("", raises_invalid("cluster.compute.path", "(0, 1)")),
+        ("", raises_invalid("cluster.compute.path", "empty")),
         ("a,b\n", raises_invalid("cluster.compute.path", "(0, 2)")),
         ("0.0\n", raises_invalid("cluster.compute.path", got=0.0)),
     ],
@@ -631,6 +631,7 @@ def test_clusters_from_tables():
         "faults": {"loss": 0.1, "down": [[1, 0.0, 5.0]]},
         "speeds": [1, 2],
         "slow_workers": 1,
+        "slow_factor": 2,
     }
     assert as_cluster(table, 4) == Cluster(
         LogNormal(0.2),
@@ -638,6 +639,7 @@ def test_clusters_from_tables():
         Faults(loss=0.1, down=((1, 0.0, 5.0),)),
         (1, 2),
         slow_workers=1,
+        slow_factor=2,
     )
     assert as_cluster({}, 4) == Cluster()
     sites = {"links": {"kind": "table", "latency_s": [[0.0, 1.0], [1.0, 0.0]]}}

@@ -9,7 +9,7 @@ import pytest
 
 import decentral as dc
 from decentral import cost
-from tests.helpers.errors import mentions, raises_invalid, warns_with
+from tests.helpers.errors import mentions, raises_invalid
 
 H100 = {"device": "H100-SXM5"}
 NODE = {"hardware": H100, "model": "1b", "workers": 4, "batch": 2}
@@ -189,13 +189,22 @@ def test_reordered_workers_keep_the_devices_the_speeds_and_the_prices_of_their_s
     "arguments",
     [
         {"cluster": chain(CHAIN)},
-        {"cluster": chain(), "topology": "complete"},
+        {"cluster": chain(), "topology": nx.path_graph(BY_NAME)},
+        {"cluster": chain(compute={"kind": "recorded", "values": [[1, 1, 1, 2]]})},
         {"cluster": chain(links={"placement": sorted(CHAIN)})},
         {"cluster": chain(speeds=[1, 1, 0.9, 1])},
         {"cluster": chain(latency_s=1e-6, bytes_per_s=1e13)},
         {"cluster": NODE | {"links": {"latency_s": 0.1}}},
     ],
-    ids=["along", "topology", "placement", "speeds by rank", "fast links", "equal links"],
+    ids=[
+        "along",
+        "topology",
+        "times by rank",
+        "placement",
+        "speeds by rank",
+        "fast links",
+        "equal links",
+    ],
 )
 def test_the_order_stays_if_it_is_the_users_or_hardly_matters(arguments):
     assert cost.price("1f1b", **arguments).placement is None
@@ -235,16 +244,46 @@ def test_regions_that_are_listed_alternately_are_crossed_once():
     assert len(list(itertools.groupby(site[:2] for site in price.placement))) == 2
 
 
-def test_a_run_keeps_its_order_and_names_a_better_one():
-    price = cost.price({"kind": "petra", "accumulate": 4}, chain())
+def test_a_run_has_the_order_of_its_price():
+    price = cost.price({"kind": "petra", "accumulate": 4}, chain(), topology="complete")
     setting = f"links.placement = {json.dumps(price.placement)}"
-    with warns_with(dc.RunWarning, setting):
-        result = run("petra", chain(), stop=50 * price.step_s)
-    assert result.performance.tokens_per_s < 0.7 * price.performance.tokens_per_s
+    result = run("petra", chain(), stop=50 * price.step_s)
+    assert mentions(" ".join(result.info["notes"]), setting)
+    assert result.performance.tokens_per_s > 0.9 * price.performance.tokens_per_s
     cluster = chain()
     network = cluster.pop("file")
     with raises_invalid("topology", setting):
         run("petra", cluster, stop=1.0, topology=network)
+
+
+POSITIONS_S = {"Berlin": 0.3, "Lisbon": 0.0, "Madrid": 0.05, "Zurich": 0.25}
+TABLE = {
+    "sites": BY_NAME,
+    "latency_s": [[abs(a - b) for b in POSITIONS_S.values()] for a in POSITIONS_S.values()],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("as_objects", [False, True])
+@pytest.mark.parametrize(
+    "topology",
+    ["path", nx.complete_graph(BY_NAME[::-1]), nx.cycle_graph([*CHAIN[2:], *CHAIN[:2]])],
+    ids=["family", "named", "ring"],
+)
+def test_the_noted_placement_repeats_a_run(topology, as_objects):
+    def run_on(**links):
+        links = dc.cluster.TableLinks(**TABLE, **links) if as_objects else TABLE | links
+        cluster = dc.Cluster(0.1, links) if as_objects else {"compute": 0.1, "links": links}
+        return run("gpipe", cluster, dc.StopAtGradients(8), topology)
+
+    result = run_on()
+    (note,) = (note for note in result.info["notes"] if "placement" in note)
+    placement = json.loads(note.partition(" = ")[2])
+    assert placement in (CHAIN, CHAIN[::-1])
+    assert result.trace.names == tuple("0123" if topology == "path" else placement)
+    placed = run_on(placement=placement)
+    assert (placed.trace.hash, placed.trace.names) == (result.trace.hash, result.trace.names)
+    assert not any("placement" in note for note in placed.info.get("notes", ()))
 
 
 @pytest.mark.parametrize(
@@ -252,8 +291,10 @@ def test_a_run_keeps_its_order_and_names_a_better_one():
     [chain(latency_s=1e-6, bytes_per_s=1e13), chain(links={"placement": sorted(CHAIN)})],
     ids=["fast links", "placement"],
 )
-def test_a_run_is_silent_if_its_order_is_harmless_or_chosen(cluster):
-    run("petra", cluster, stop=3.0)  # Any warning fails a test.
+def test_a_run_keeps_an_order_that_is_harmless_or_chosen(cluster):
+    assert not any(
+        "placement" in note for note in run("petra", cluster, stop=3.0).info.get("notes", ())
+    )
 
 
 def test_the_tables_name_the_placement_and_the_division():

@@ -10,6 +10,7 @@ import decentral
 from decentral import cost
 from decentral._internal.units import format_number
 from decentral.cost import what_if
+from decentral.storage.formats import FORMAT
 
 pytestmark = pytest.mark.slow
 NODE = {"device": "H100-SXM5", "devices_per_worker": 8}
@@ -322,6 +323,7 @@ def test_against_and_plan_show_a_given_price_and_the_best_case():
     hours = 1e11 / report.prices["all_reduce"].performance.tokens_per_s / 3600
     assert float(row["price"].replace(",", "")) == pytest.approx(8 * 3 * hours, rel=0.01)
     plan = cost.plan("nvlink_node", **options)
+    assert report.data()["format"] == plan.data()["format"] == FORMAT
     values = plan.data()["algorithms"]["all_reduce"]
     assert values["highest_price"] == pytest.approx(8 * 2 * values["most_hours"])
     assert "price" in plan.table()

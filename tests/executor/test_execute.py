@@ -329,7 +329,8 @@ def test_compiled_once_per_shape(small_chunks):
             assert len(chunks) > 5
             assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
             run_to_end(simulation)
-        assert wave_loops(simulation.layout.program).run_waves._cache_size() == 1
+        loops = wave_loops(simulation.layout.program, simulation.executor.is_serial)
+        assert loops.run_waves._cache_size() == 1
 
 
 @pytest.mark.slow
@@ -603,7 +604,7 @@ def test_a_wave_copies_no_bank(protocol, algorithm, d):
     )
     waves, compiled = (
         run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype),
-        wave_loops(run.layout.program),
+        wave_loops(run.layout.program, run.executor.is_serial),
     )
     if run.layout.program.active_groups():
         groups = run.executor.plan.group_inputs(0, 0, run.executor.group_capacity, run.dtype)
@@ -648,7 +649,7 @@ def test_a_wave_does_not_move_an_array_that_no_event_uses():
     trace = Poisson().timeline(environment, StopAtTime(10.0), 0)
     run = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
     waves = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype)
-    loop = wave_loops(run.layout.program).run_waves
+    loop = wave_loops(run.layout.program, run.executor.is_serial).run_waves
     code = loop.lower(run.executor.banks, waves, 0, 0, run.layout.context).compile().as_text()
     operations = set(re.findall(r"= \w+\[[\d,]*1013[\d,]*\]\S* ([\w-]+)\(", code))
     assert operations - {"get-tuple-element"} == {"parameter"}

@@ -109,7 +109,7 @@ def test_a_run_is_resumed_with_the_executor_of_its_checkpoint(tmp_path, monkeypa
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("decentral.simulation.setup.has_large_inbox", lambda *_, **__: True)
+        patch.setattr("decentral.executor.choice.has_large_inbox", lambda *_, **__: True)
         whole = decentral.run(spec, out=tmp_path / "whole", plot=False)
         with pytest.raises(KeyboardInterrupt):
             decentral.run(spec, out=tmp_path / "run", callback=interrupt, checkpoint_every_s=0)

@@ -9,6 +9,7 @@ import math
 import pytest
 
 import decentral
+from decentral._internal.omitted import unmarked
 from decentral.algorithm.compression.registry import COMPRESSORS
 from decentral.cluster import cluster_names
 from decentral.cluster.compute import COMPUTE
@@ -44,13 +45,18 @@ COMPONENTS = {
 
 @pytest.mark.parametrize("category", COMPONENTS)
 def test_ranges(category, golden_output):
+    def values_of(component):
+        fields = (field.name for field in dataclasses.fields(component) if field.init)
+        return {name: unmarked(getattr(component, name)) for name in fields}
+
     def try_value(component, name, value):
-        dataclasses.replace(component, **{name: value})
+        # With all defaults stated, no setting lacks its other half.
+        type(component)(**values_of(component) | {name: value})
 
     verdicts = {}
     for component in COMPONENTS[category]():
         for field in dataclasses.fields(component):
-            if field.init and type(getattr(component, field.name)) in (int, float):
+            if field.init and type(values_of(component)[field.name]) in (int, float):
                 accepted = [
                     value
                     for value in EDGES

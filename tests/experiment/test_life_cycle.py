@@ -18,13 +18,14 @@ import tomli_w
 from safetensors.numpy import load_file
 
 import decentral
-from decentral import Comparison, InvalidInput, Record, StopAtTime, problem, topology
+from decentral import Comparison, InvalidInput, Record, problem, topology
 from decentral.cli.main import main
 from decentral.errors import NotHeld, RestartWarning
 from decentral.experiment.spec import load_spec
 from decentral.protocol import StopAtGradients
-from decentral.results.folder import claim
-from decentral.results.writer import RunWriter
+from decentral.storage.folder import claim
+from decentral.storage.manifest import Manifest
+from decentral.storage.writer import RunWriter
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
 RING = topology.named("ring", n=4)
@@ -315,7 +316,7 @@ def test_a_callback_cannot_change_what_others_receive():
 
 @pytest.mark.slow
 def test_a_folder_can_be_loaded_while_it_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr("decentral.experiment.run.METRICS_EVERY_S", 0.0)
+    monkeypatch.setattr("decentral.storage.writer.METRICS_EVERY_S", 0.0)
     loaded = []
 
     def load(evaluation):
@@ -399,12 +400,14 @@ def test_a_second_extension_keeps_the_counters_of_the_first_stop(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
+def test_an_extension_derives_realized_step_sizes_as_a_fresh_run_does(tmp_path):
     spec = tables(seeds=1, algorithm=[{"kind": "a2cid2", "constants": "realized"}])
     shorter = decentral.run(spec, out=tmp_path, stop={"time_s": 200.0}, plot=False)[0]
-    with pytest.warns(decentral.RunWarning):
+    with pytest.warns(RestartWarning, match="hyperparameters"):
         longer = decentral.resume(shorter, stop=300.0, plot=False)
-    assert longer.info["hyper_parameters"] == shorter.info["hyper_parameters"]
+    fresh = decentral.run(spec, out=tmp_path / "fresh", stop={"time_s": 300.0}, plot=False)[0]
+    assert longer.info["hyper_parameters"] == fresh.info["hyper_parameters"]
+    assert longer.info["hyper_parameters"] != shorter.info["hyper_parameters"]
 
 
 @pytest.mark.slow
@@ -484,9 +487,10 @@ def test_only_a_run_that_never_changed_is_computed_again():
 
 @pytest.mark.slow
 def test_a_complete_result_replaces_more_records(tmp_path):
-    writer, result = RunWriter(tmp_path, {}), simulated(tables())
-    writer.write_metrics(result.name, {"loss": np.zeros((2, 9))})
+    writer, result = RunWriter(tmp_path, Manifest()), simulated(tables())
+    writer.add_metrics(result.name, {"loss": np.zeros((2, 9))})
     writer.write_result(result, "none")
+    writer.write_summary([])
     with np.load(tmp_path / "metrics.npz") as arrays:
         np.testing.assert_array_equal(arrays["gossip/loss"], result.metrics["loss"])
 
@@ -496,11 +500,8 @@ def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
     decentral.run(tables(stop={"kind": "gradients", "gradients": 100}), out=tmp_path, plot=False)
     with pytest.warns(RestartWarning):
         decentral.resume(tmp_path, stop=StopAtGradients(150), plot=False)
-    extended = decentral.load(tmp_path)[0]
-    assert len(extended.warnings) == 1
-    info = {key: value for key, value in extended.info.items() if key != "warnings"}
     assert_same_result(
-        dataclasses.replace(extended, info=info),
+        decentral.load(tmp_path)[0],
         simulated(tables(stop={"kind": "gradients", "gradients": 150})),
     )
 
@@ -569,9 +570,9 @@ def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     folder = shutil.copytree(finished[0], tmp_path / "run")
     with pytest.raises(ZeroDivisionError):
         decentral.resume(folder, stop=400.0, callback=fail)
-    kept = folder / "checkpoint" / "before_extension"
-    with pytest.warns(decentral.RunWarning, match=f"no result of a2cid2.*{kept}"):
-        assert decentral.load(folder)["gossip"].metrics["time_s"][0, -1] == 400
+    kept = folder / "earlier" / "1"
+    with pytest.warns(decentral.RunWarning, match="earlier call for a2cid2"):
+        assert [result.metrics["time_s"][0, -1] for result in decentral.load(folder)] == [400, 200]
     for actual, expected in zip(decentral.load(kept), decentral.load(finished[0]), strict=True):
         assert_same_result(actual, expected)
 
@@ -591,15 +592,15 @@ def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("stop", "name"),
-    [(None, "DIR"), (200.0, "stop"), (StopAtTime(50.0), "stop"), (StopAtGradients(10**4), "stop")],
-)
-def test_a_stop_that_is_not_later_changes_nothing(stop, name, finished):
+def test_a_finished_run_needs_nothing_and_keeps_the_unit_of_its_stop(finished):
     def contents():
         return {path.name: path.read_bytes() for path in finished[0].iterdir() if path.is_file()}
 
     before = contents()
+    for stop in (None, 200.0):
+        decentral.resume(
+            finished[0], stop=stop, plot=False, callback=lambda _: pytest.fail("It ran.")
+        )
     with pytest.raises(InvalidInput) as caught:
-        decentral.resume(finished[0], stop=stop)
-    assert (caught.value.name, contents()) == (name, before)
+        decentral.resume(finished[0], stop=StopAtGradients(10**4))
+    assert (caught.value.name, contents()) == ("stop", before)

@@ -148,10 +148,12 @@ def test_the_users_files_outlive_resuming_extending_and_overwriting(finished, tm
     plant(tmp_path)
     decentral.resume(tmp_path, plot=False)
     decentral.resume(tmp_path, stop=15.0, plot=False)
+    shutil.rmtree(tmp_path / "earlier")
     assert listing(tmp_path) == listing(finished.folder) | set(THEIRS)
     renamed = [SPEC["algorithm"][0] | {"name": "other"}]
     decentral.run(SPEC | {"algorithm": renamed}, out=tmp_path, overwrite=True, plot=False)
     own_files = {name.replace("gossip", "other") for name in listing(finished.folder)}
+    shutil.rmtree(tmp_path / "earlier")
     assert listing(tmp_path) == own_files | set(THEIRS)
     with warns_with(UserWarning, tmp_path / "overview.png"):
         decentral.run(SPEC, out=tmp_path, overwrite=True)

@@ -27,8 +27,8 @@ from decentral.experiment import sweep_plan
 from decentral.experiment.hashing import source_hash
 from decentral.experiment.launchers import TaskResult
 from decentral.experiment.spec import load_spec
-from decentral.results.folder import exclusive, write_json
 from decentral.simulation.simulation import Simulation
+from decentral.storage.folder import exclusive, write_json
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 
 RATE = "algorithm.optimizer.learning_rate"
@@ -66,16 +66,15 @@ class Workers:
 
     def submit(self, function, /, *arguments) -> Future:
         folder, group = Path(arguments[-2]), arguments[-1]
-        runs = [
-            run for run in groups_of(folder)[group] if not (folder / "runs" / run["id"]).exists()
-        ]
+        missing = [run.id for run in decentral.Sweep.load(folder).having("missing")]
+        runs = [run for run in groups_of(folder)[group] if run["id"] in missing]
         future: Future = Future()
         self.deaths -= 1
         if self.deaths >= 0 or any(run["set"].get(RATE) in self.deadly for run in runs):
             future.set_exception(BrokenProcessPool("killed"))
             return future
         for run in runs:
-            (folder / "runs" / run["id"]).mkdir()
+            (folder / "runs" / run["id"]).mkdir(exist_ok=True)
             write_json(folder / "runs" / run["id"] / "manifest.json", {"status": "finished"})
             self.ran.append(run["id"])
         future.set_result(TaskResult())
@@ -483,8 +482,8 @@ def test_the_command_line_plans_runs_and_reuses_a_sweep(capsys):
     assert "2 finished, 0 failed, 0 to do" in capsys.readouterr().out
     assert cli.main(["compare", "there", "--format", "json"]) == 0
     assert [row["topology.n"] for row in json.loads(capsys.readouterr().out)] == [4, 6]
-    assert cli.main(["resume", "there"]) == 2
-    assert "decentral sweep" in capsys.readouterr().err
+    assert cli.main(["resume", "there"]) == 0
+    assert "Reused from there: all methods in 2 runs.\n" in capsys.readouterr().err
 
 
 @pytest.mark.slow

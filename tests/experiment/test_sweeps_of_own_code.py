@@ -36,7 +36,7 @@ def helpers(monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_edit_replaces_requested_runs_and_drops_the_others(helpers, tmp_path):
+def test_an_edit_replaces_requested_runs_and_hides_the_others(helpers, tmp_path):
     def swept(*rates):
         return decentral.sweep(SPEC, {"algorithm.lr": rates}, out=tmp_path / "sweep")
 
@@ -44,7 +44,7 @@ def test_an_edit_replaces_requested_runs_and_drops_the_others(helpers, tmp_path)
     before = decentral.load(first.folder)[0].metrics["loss"][0, -1]
     assert swept(0.1).runs == first.runs
     helpers["function"] = lambda gradient: gradient / 2
-    with pytest.warns(UserWarning, match=r"no longer lists.*0\.1"):
+    with pytest.warns(UserWarning, match="1 of its 2 runs have not run yet. To"):
         (result,) = decentral.load(swept(0.2).folder)
     assert result.metrics["loss"][0, -1] == pytest.approx(before)
     assert all(run.folder.is_dir() for run in first)
@@ -55,11 +55,14 @@ def through_python(value):
 
 
 @pytest.mark.slow
-def test_an_algorithm_that_cannot_be_checked_is_reused_with_a_warning(helpers, tmp_path):
+def test_an_algorithm_that_cannot_be_checked_is_reused_only_on_request(helpers, tmp_path):
     helpers["function"] = through_python
     assert decentral.sweep(SPEC, out=tmp_path / "sweep").having("finished")
-    with pytest.warns(UserWarning, match="unnoticed.*callback"):
-        decentral.sweep(SPEC, out=tmp_path / "sweep")
+    for changes in ({}, {"seeds": 2}, {"axes": {"topology.n": [5]}}):
+        with pytest.raises(decentral.InvalidInput, match=r"unnoticed.*callback.*resume=True"):
+            decentral.sweep(SPEC, out=tmp_path / "sweep", **changes)
+    decentral.sweep(SPEC, seeds=2, out=tmp_path / "sweep", resume=True)
+    assert len(decentral.load(tmp_path / "sweep")[0].info["seed_groups"]) == 2
     first = decentral.run(SPEC, out=tmp_path / "run", plot=False)
     with pytest.raises(decentral.InvalidInput, match="resume=True"):
         decentral.run(SPEC, out=first.folder)

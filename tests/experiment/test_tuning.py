@@ -141,7 +141,7 @@ NUMBERS = [0.001 * k for k in range(1, 40)]
         (rates(0.1), {"seeds": 0}, raises_invalid("tune.seeds", got=0)),
         (rates(0.1), {"seed": 1}, raises_invalid("tune.seed")),
         (rates(0.1), {"metric": 3}, raises_invalid("tune.metric", got=3)),
-        (rates(0.1), {"seeds": 2**31 - 4}, raises_invalid("tune.seeds", 2, 31, 1, got=2147483644)),
+        (rates(0.1), {"seeds": 2**31 - 4}, raises_invalid("tune.seeds", 1000000, got=2147483644)),
     ],
 )
 def test_what_is_rejected(grid, tune, rejected):
@@ -172,12 +172,13 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     grid = {"alpha": [0.3, 0.5], **rates(0.1, 0.2, 1e30)}
     source = tables(grid, topology={"kind": "random_geometric", "n": 6})
     entry = tuned(source, tmp_path / "run", "gossip", "alpha", "0.5", "largest")
-    assert tuning_of(tmp_path / "run")["seeds"] == [5, 6]  # The run's own seeds are 3 and 4.
+    seeds = tuning_of(tmp_path / "run")["seeds"]
+    assert seeds == [1_000_000, 1_000_001]
     assert [trial["score"] is None for trial in entry["trials"]] == [False, False, True] * 2
     spec = load_spec(source)
     for trial in entry["trials"][:2]:
         algorithm = spec.experiment().at({"gossip": trial["values"]}).by_name["gossip"].algorithm
-        for seed, final in zip((5, 6), trial["final"], strict=True):
+        for seed, final in zip(seeds, trial["final"], strict=True):
             alone = decentral.simulate(
                 spec.problem_of(seed),
                 spec.topology_of(seed),
@@ -321,7 +322,7 @@ def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_interrupted(tmp
 def test_a_damaged_record_of_tuning(tmp_path):
     (tmp_path / "manifest.json").write_text('{"status": "interrupted", "flags": {"x64": true}}')
     (tmp_path / "tuning.json").write_text("{}")
-    with raises_invalid("name", got=None):
+    with raises_invalid("DIR", tmp_path):
         resume(tmp_path)
 
 

@@ -23,12 +23,10 @@ from decentral.cluster import read_cluster, read_outages
 from decentral.cluster.compute import RecordedTimes
 from decentral.data.builtin import libsvm
 from decentral.errors import InvalidInput, RunFailed
-from decentral.experiment import resume as resuming
-from decentral.experiment import run as running
 from decentral.experiment.spec import load_spec
 from decentral.optimizer.meta_parameters import load_meta_parameters
 from decentral.protocol import Recorded
-from decentral.results import folder as folders
+from decentral.storage import folder as folders
 from decentral.trace.import_trace import import_trace
 from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
@@ -164,7 +162,7 @@ def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):
     monkeypatch.setattr(folders, "exclusive", late)
     with raises_invalid("--out", "--overwrite"):
         folders.create(tmp_path / "run", "second", {"status": "running"})
-    assert folders.read_manifest(tmp_path / "run") == {"status": "finished"}
+    assert json.loads((tmp_path / "run" / "manifest.json").read_text()) == {"status": "finished"}
 
 
 @pytest.mark.slow
@@ -203,7 +201,9 @@ def test_untrusted_text_is_escaped():
 
 def test_terminal_control_characters_are_escaped(tmp_path, capsys):
     run = make_run(tmp_path / "run")
-    manifest = folders.read_manifest(run) | {"device": {"kind": f"cpu\n\\input{{x}}{ORDERS}"}}
+    manifest = json.loads((run / "manifest.json").read_text()) | {
+        "device": {"kind": f"cpu\n\\input{{x}}{ORDERS}"}
+    }
     folders.write_json(run / "manifest.json", manifest)
     assert main(["compare", str(run), "--hours", "--format", "latex"]) == 0
     output = capsys.readouterr().out
@@ -309,8 +309,7 @@ def folder_of(tmp_path, monkeypatch):
     def begun(*arguments, **options):
         raise RunFailed("It would run.")
 
-    for module in (running, resuming):
-        monkeypatch.setattr(module, "execute", begun)
+    monkeypatch.setattr("decentral.experiment.execution.Execution.run", begun)
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(TINY))
     assert main(["run", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "begun")]) == 1
     return {"finished": make_run(tmp_path / "finished", seeds=2), "begun": tmp_path / "begun"}

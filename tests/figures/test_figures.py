@@ -23,8 +23,8 @@ from decentral.experiment.spec import load_spec
 from decentral.optimizer.meta_parameters import provenance
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
-from decentral.results.provenance import code_hash
 from decentral.simulation.traces import with_events
+from decentral.storage.provenance import code_hash
 from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
@@ -134,7 +134,7 @@ def test_a_run_of_other_code_is_made_again_and_the_old_folder_is_kept(root, monk
     assert not experiment.set_aside(runs)
     old = (experiment.path(runs) / "manifest.json").read_bytes()
 
-    monkeypatch.setattr("decentral.results.provenance.PACKAGE", root / "tiny_figures")
+    monkeypatch.setattr("decentral.storage.provenance.PACKAGE", root / "tiny_figures")
     assert_rejected(experiment, runs)
     experiment.make(runs)
     experiment.open(runs)
@@ -272,7 +272,7 @@ def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, mon
     with pytest.raises(KeyboardInterrupt):
         experiment.make(runs)
     assert not experiment.set_aside(runs)
-    monkeypatch.setattr("decentral.results.provenance.PACKAGE", root / "tiny_figures")
+    monkeypatch.setattr("decentral.storage.provenance.PACKAGE", root / "tiny_figures")
     assert experiment.set_aside(runs)
     assert not experiment.path(runs).exists()
 

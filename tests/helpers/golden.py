@@ -6,6 +6,9 @@ values on purpose, regenerate them and review the differences:
 
     python -m tests.helpers.golden --write
 
+Results that change for the same events also need an entry in ``formats.CHANGES``, without which
+this command does not update the ledger (see ``golden_ledger.py``).
+
 To print the events of one cell, for comparison with another checkout:
 
     python -m tests.helpers.golden --show "mailbox | losses"
@@ -109,9 +112,11 @@ from decentral.protocol.optical_requests import Service
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation
+from decentral.storage import formats
 from decentral.topology import named, named_directed
 from decentral.trace.ops import StageShape
 from decentral.workload.step.optical import RandomProjection
+from tests.helpers import golden_ledger
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
 
@@ -226,7 +231,7 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "spanning tree": (SpanningTree(batch=8), "gradient"),
     "spanning tree, everyone": (SpanningTree(batch=8, everyone=True), "gradient"),
     "federated, rounds": (Federated(local_steps=2, concurrency=3, quorum=3), "sync quorum"),
-    "pipeline, petra": (Pipeline(gossip_every=2), "stages"),
+    "pipeline, petra": (Pipeline(gossip_every=2, streams=2), "stages"),
     "pipeline, gpipe": (Pipeline("gpipe", micro_batches=4), "stages"),
     "pipeline, 1f1b": (Pipeline("1f1b", micro_batches=4), "stages"),
     "pipeline, backprop": (Pipeline("backprop"), "stages"),
@@ -285,7 +290,6 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
             backward=0.5,
             reconstruct=0.2,
             turn=0.9,
-            streams=1,
             gossip_every=3,
         ),
         "stages",
@@ -920,6 +924,35 @@ def write(path: Path, new: dict[str, Any]) -> None:
     print(*changed(old, new), sep="\n")
 
 
+def stored_digests() -> dict[str, str]:
+    """Return the digest of each stored case of arithmetic, such as ``"results: sgd | server"``."""
+    files = {"results": RESULTS, "noiseless": NOISELESS, "constants": CONSTANTS}
+    return {
+        f"{name}: {cell}": golden_ledger.digest_of(values)
+        for name, path in files.items()
+        for cell, values in json.loads(path.read_text()).items()
+    }
+
+
+def events_digest(case: str) -> str:
+    """Return the digest of the events of a case of :func:`stored_digests`."""
+    name, _, cell = case.partition(": ")
+    if name == "constants":
+        return "-"
+    dtype = "float64" if name == "noiseless" else None
+    runs = [prepared(cell, [seed], trace=True, noiseless_dtype=dtype) for seed in SEEDS]
+    return golden_ledger.digest_of([digest(run.trace) for run in runs])
+
+
+def update_ledger() -> None:
+    """Enter the stored values in the ledger, unless a change of them has no explanation."""
+    cases = {
+        case: golden_ledger.Digests(values, events_digest(case))
+        for case, values in stored_digests().items()
+    }
+    golden_ledger.update(golden_ledger.Ledger(len(formats.CHANGES), cases))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -942,6 +975,7 @@ def main() -> None:
         write(RESULTS, results())
         write(CONSTANTS, constants())
         write(NOISELESS, noiseless_results())
+        update_ledger()
 
 
 if __name__ == "__main__":

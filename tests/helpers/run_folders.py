@@ -11,7 +11,7 @@ from decentral.analysis.statistics import (
     time_to_target_summary,
 )
 from decentral.protocol import Environment, Poisson, StopAtTime
-from decentral.results.folder import write_arrays, write_json
+from decentral.storage.folder import write_arrays, write_json
 from decentral.trace.merging import merge
 
 

@@ -1,11 +1,13 @@
 """The choice of the cases of each law, and the command that repeats a failed case."""
 
+import contextlib
 import random
 import warnings
 
 import pytest
 
 from tests.helpers.laws import Draw
+from tests.helpers.series import in_series
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -32,6 +34,13 @@ def _draws(config: pytest.Config, methods, count=3, kept=()) -> list[Draw]:
 def _without_warnings_about_runs():
     """Random settings are often poor. The laws that concern warnings read ``result.warnings``."""
     with warnings.catch_warnings(action="ignore", category=UserWarning):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _requested_plan(request: pytest.FixtureRequest):
+    """The laws' models are too small to get a serial plan, unless ``--serial`` asks for one."""
+    with in_series() if request.config.getoption("--serial") else contextlib.nullcontext():
         yield
 
 

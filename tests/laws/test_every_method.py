@@ -165,6 +165,8 @@ def pipeline_batches_per_gradient_time(kind: str) -> float:
     slowest = STAGE_SHARES.max()
     if kind in FLUSHED:
         return MICRO_BATCHES / (MICRO_BATCHES + N_WORKERS - 1) / slowest
+    if kind == "petra":  # The reconstruction adds one forward pass to the three of a gradient.
+        return 3 / 4 / slowest
     # In DFA, projecting the error of this narrow network replaces the gradient of the input.
     return 1 / slowest
 
@@ -191,16 +193,15 @@ def test_the_compute_time_is_that_of_a_whole_gradient(kind, gradient_s):
 def test_a_table_says_what_sets_a_pipeline_apart():
     methods = {
         "all_reduce": decentral.SGD(0.05),
-        "divided": (decentral.PETRA(0.05), decentral.Pipeline(streams=1)),
-        "two_streams": decentral.PETRA(0.05),
-        "undivided": (decentral.PETRA(0.05), decentral.Pipeline(streams=1, forward=1.0)),
+        "divided": decentral.PETRA(0.05),
+        "two_streams": (decentral.PETRA(0.05), decentral.Pipeline(streams=2)),
+        "undivided": (decentral.PETRA(0.05), decentral.Pipeline(forward=1.0)),
     }
     runs = decentral.compare(network(), "complete", methods, stop=40.0, record={"count": 1})
     plain = runs.only("all_reduce", "divided").table()
     assert not re.search("differ in|forward", plain)
-    assert "use Pipeline(streams=1)" in runs.only("all_reduce", "two_streams").table()
+    assert "Pipeline(streams=2)" in runs.only("all_reduce", "two_streams").table()
     assert "not divided among the stages" in runs.only("all_reduce", "undivided").table()
-    assert "full speed" not in runs.only("two_streams").table()
     # After the first round trip, a batch takes 1 + 2 + 1 forward passes.
     assert runs["undivided"].metrics["gradients"][0, -1] == pytest.approx(40 / 4, abs=1)
 

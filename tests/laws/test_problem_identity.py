@@ -18,6 +18,7 @@ import pytest
 import decentral
 from decentral import Problem, problem
 from decentral.experiment.experiment import Experiment
+from decentral.experiment.hashing import large_data_hash
 from decentral.experiment.identity import problem_identity, unchecked_reason_of
 from decentral.problem.linear import linear_model
 
@@ -336,7 +337,7 @@ def edit_of(parameter, arguments, edits):
 def identity(objective):
     objective.refresh()
     experiment = Experiment.of(objective, "complete", stop=1.0)
-    return problem_identity(experiment), unchecked_reason_of(objective)
+    return problem_identity(experiment), large_data_hash(experiment), unchecked_reason_of(objective)
 
 
 def outcome(objective):
@@ -384,6 +385,19 @@ def test_another_argument_changes_the_identity_or_not_the_result(name, tmp_path,
         after = build(**arguments | edit.given | {parameter.name: edit.value})
         if identity(after) == (identity(before) if edit.given else original_identity):
             np.testing.assert_equal(outcome(after), outcome(before), err_msg=parameter.name)
+
+
+@pytest.mark.parametrize("name", CONSTRUCTORS)
+def test_an_edit_of_one_value_of_large_data_changes_the_identity(name, monkeypatch):
+    limits = {"SCANNED_BYTES": 0, "SMALL_COLUMNS_BYTES": 0, "SPACED_SAMPLES": 2}
+    for limit, value in limits.items():
+        monkeypatch.setattr(f"decentral.data.datasets.{limit}", value)
+    build, arguments, _ = CONSTRUCTORS[name]()
+    for key in sorted(arguments.keys() & {"data", "features"}):
+        if not isinstance(arguments[key], str):
+            edited = jax.tree.map(np.copy, arguments[key])
+            jax.tree.leaves(edited)[0].flat[30] += 1
+            assert identity(build(**arguments | {key: edited})) != identity(build(**arguments))
 
 
 class Bowls(Problem):

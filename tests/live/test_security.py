@@ -376,7 +376,7 @@ def test_every_saved_array_is_compared(tmp_path):
         "header": nest_the_parameters,
         "file is missing": lambda path: (path / MODEL).unlink(),
         "cannot be read": lambda path: (path / MODEL).write_text("damaged"),
-        "state_0": edit("final_local.npz", scale("state_0", 1.001)),
+        "state_worker/x": edit("final_local.npz", scale("state_worker/x", 1.001)),
         "metric_loss": edit("final_local.npz", drop("metric_loss")),
         "bytes_per_s": edit("links.npz", scale("local/bytes_per_s", 0.5)),
     }

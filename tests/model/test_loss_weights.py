@@ -133,3 +133,13 @@ def test_unequal_shards_are_not_padded_for_a_model_with_batch_statistics(batch_s
         problem, graph, sgd, stop=5.0, record=decentral.Record(count=1, workers=2)
     )
     assert result.metrics["loss_worst"][0, -1 if batch_size == "full" else 0] < 1e-9
+
+
+@pytest.mark.slow
+def test_a_pytorch_batch_without_labels_leaves_the_model_unchanged():
+    problem = _torch(n=1, batch_size=1)
+    result = decentral.simulate(
+        problem, "complete", decentral.SGD(0.1), stop=3.0, record={"count": 3}
+    )
+    # One of the three sequences of an epoch has no label.
+    assert np.count_nonzero(np.diff(result.metrics["loss"][0])) == 2

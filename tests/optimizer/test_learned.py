@@ -27,6 +27,7 @@ from decentral.optimizer.meta_parameters import (
     save_meta_parameters,
 )
 from decentral.simulation.hyperparameters import hyperparameters
+from decentral.storage.formats import FORMAT, NewerFormat
 from decentral.trace.merging import merge
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
@@ -234,6 +235,17 @@ def test_meta_parameters_come_back_from_their_file(tmp_path):
         assert provenance(name)
 
 
+def test_a_file_names_its_format_and_a_newer_one_is_refused(tmp_path):
+    path = tmp_path / "mine.npz"
+    save_meta_parameters(path, hand_made(), {})
+    with np.load(path) as file:
+        assert file["format"] == FORMAT
+    np.savez(path, format=FORMAT + 1)  # A later format may have other arrays.
+    for read in (load_meta_parameters, provenance):
+        with pytest.raises(NewerFormat, match=rf"mine\.npz has format {FORMAT + 1}.*Upgrade"):
+            read(path)
+
+
 def test_a_file_that_holds_something_else_is_rejected(tmp_path):
     save_meta_parameters(tmp_path / "good.npz", hand_made(), {})
     with np.load(tmp_path / "good.npz") as file:
@@ -245,6 +257,7 @@ def test_a_file_that_holds_something_else_is_rejected(tmp_path):
         ({"w2": np.array([["a", "b"]] * 4)}, raises_invalid("meta_parameters", "w2")),
         ({"w0": np.array([{}], object)}, raises_invalid("meta_parameters", "(1,)", "object")),
         ({"provenance": np.array("{")}, raises_invalid("meta_parameters", "bad.npz")),
+        ({"format": np.array([1, 2])}, raises_invalid("format", "bad.npz", "damaged")),
     ):
         arrays = {name: array for name, array in (good | change).items() if array is not None}
         np.savez(tmp_path / "bad.npz", **arrays)

@@ -211,7 +211,8 @@ def test_a_method_without_an_optimizer_stops_learning_once_its_schedule_is_zero(
 def test_a_pipeline_counts_each_batch_once():
     problem = dc.problem.mlp(3, hidden=(4, 4), batch_size=16, dtype="float64")
     optimizer = sgd(kind="step", unit="samples", milestones=[160], decay=0.0)
-    protocol = dc.Pipeline(forward=1.0)  # A fast first stage would run further ahead.
+    # A fast first stage, or one with a single stream, would have more batches in flight.
+    protocol = dc.Pipeline(forward=1.0, streams=2)
     options = {"stop": dc.StopAtSamples(320), "record": dc.Record(count=20)}
     result = dc.simulate(problem, "path", dc.PETRA(optimizer), protocol, **options)
     losses, samples = result.metrics["loss"][0], result.metrics["samples"][0]

@@ -14,7 +14,7 @@ import pytest
 from decentral.cli.main import main
 from decentral.errors import InvalidInput
 from decentral.plotting.report.document import report
-from decentral.results.folder import write_arrays, write_json
+from decentral.storage.folder import write_arrays, write_json
 from tests.helpers.browser import Browser, executable
 from tests.helpers.run_folders import make_run, trace_of
 
@@ -219,7 +219,7 @@ def test_a_sweep(tmp_path, capsys):
     path = make_sweep(tmp_path / "sweep")
     found = Reader(report(path))
     assert "A sweep of 6 runs: 3 finished, 2 missing, 1 failed." in found.words
-    assert "repeat the same decentral sweep command" in found.words
+    assert "call decentral resume with this folder" in found.words
     assert {
         f"diverged {NASTY}",
         "algorithm.optimizer.learning_rate = 1e+20, topology.n = 6",

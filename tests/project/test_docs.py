@@ -200,7 +200,7 @@ def runs_page(output):
     """Check that tuning used separate seeds, and that the files of a sweep are documented."""
     assert "warning" not in output.err
     tuning = json.loads(Path("runs/step_sizes/tuning.json").read_text())
-    assert tuning["seeds"] == [5, 6, 7]
+    assert tuning["seeds"] == [1_000_000, 1_000_001, 1_000_002]
     chosen = {
         table["kind"]: table.get("optimizer", {}).get("learning_rate")
         for table in tomllib.loads(Path("runs/step_sizes/spec.toml").read_text())["algorithm"]

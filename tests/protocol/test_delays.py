@@ -473,10 +473,10 @@ def test_a_replay_needs_the_network_for_the_weights(tmp_path):
         executor="sequential",
     )
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
-    with pytest.warns(UserWarning, match="environment=result.environments"):
+    with pytest.raises(d.errors.Conflict, match=r"environment=result\.environments"):
         d.replay(result.trace, quadratic, d.Gossip(SGD), executor="sequential")
     result.trace.save(tmp_path / "trace.npz")
-    with pytest.warns(UserWarning, match="environment=result.environments"):
+    with pytest.raises(d.errors.Conflict, match=r"environment=result\.environments"):
         d.simulate(
             quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0
         )

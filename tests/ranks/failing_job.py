@@ -15,7 +15,7 @@ import decentral
 from decentral import ranks
 from decentral.experiment.checkpoints import Checkpoints
 from decentral.ranks import watchdog
-from decentral.results import folder as folders
+from decentral.storage import folder as folders
 
 SPEC = {
     "name": "failing",

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.results import folder as folders
+from decentral.storage import folder as folders
+from decentral.storage.manifest import Manifest
 from tests.helpers.ranks import run_ranks
 from tests.ranks.failing_job import SPEC
 
@@ -21,7 +22,7 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     assert (survivor.returncode, victim.returncode) == (1, -9), survivor.stderr
     assert "Rank 1 has died" in survivor.stderr
     assert f"decentral resume {folder}" in survivor.stderr
-    assert folders.read_manifest(folder)["status"] == "failed"
+    assert Manifest.read(folder).status == "failed"
     # The second checkpoint is complete, and the third has only the shard of rank 0.
     assert len(list(folder.glob("checkpoint/*.shard"))) == 3
 
@@ -43,13 +44,13 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     output = "".join(process.stderr for process in stopped)
     assert [process.returncode for process in stopped] == [143] * 3, output
     assert output.count("Stopped by SIGTERM") == 1
-    assert folders.read_manifest(folder)["status"] == "interrupted"
-    assert len(list((folder / folders.BEFORE_EXTENSION).glob("*.shard"))) == 3
+    assert Manifest.read(folder).status == "interrupted"
+    assert len(list((folder / "earlier" / "1").glob("*.shard"))) == 3
 
     evaluations = []
     (resumed,) = decentral.resume(folder, plot=False, callback=evaluations.append)
     assert len(evaluations) <= 5
-    assert not list(folder.rglob("*.shard"))
+    assert not list(folder.glob("*.shard")) + list(folder.glob("checkpoint/*.shard"))
     longer = {"stop": {"time_s": 30.0}, "record": {"count": 15}, "executor": "sequential"}
     (whole,) = decentral.run(SPEC, out=tmp_path / "whole", plot=False, **longer)
     np.testing.assert_equal(resumed.model(), whole.model())

@@ -14,9 +14,11 @@ import pytest
 
 from decentral.algorithm import ALGORITHMS
 from decentral.simulation.driver import run_to_end
+from decentral.storage import formats
 from decentral.trace import stream
-from tests.helpers import golden
+from tests.helpers import golden, golden_ledger
 from tests.helpers.cases import mostly_slow
+from tests.helpers.golden_ledger import Digests, Ledger
 
 RESULTS = json.loads(golden.RESULTS.read_text())
 KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco"
@@ -36,6 +38,28 @@ def test_events_are_those_of_before():
     failing clusters.
     """
     assert not golden.changed(json.loads(golden.TRACES.read_text()), golden.traces())
+
+
+def test_golden_values_are_those_of_the_ledger():
+    ledger = golden_ledger.read()
+    entered = {case: digests.values for case, digests in ledger.cases.items()}
+    assert golden.stored_digests() == entered, golden_ledger.ADVICE
+    # An entry that the ledger has not seen would excuse the next change as well.
+    assert ledger.revision == len(formats.CHANGES), "Run python -m tests.helpers.golden --write."
+
+
+def test_ledger_takes_other_values_only_with_other_events_or_a_new_revision(tmp_path, monkeypatch):
+    monkeypatch.setattr(golden_ledger, "PATH", tmp_path / "ledger.txt")
+    golden_ledger.PATH.write_text("revision 0\n")
+    new_case = Ledger(0, {"sgd | server": Digests("a", "x")})
+    other_events = Ledger(0, {"sgd | server": Digests("b", "y")})
+    repaired = Ledger(1, {"sgd | server": Digests("c", "y")})
+    for ledger in (new_case, other_events, repaired):
+        golden_ledger.update(ledger)
+        assert golden_ledger.read() == ledger
+    with pytest.raises(SystemExit, match=r"Add a Repair .*\nsgd \| server"):
+        golden_ledger.update(Ledger(1, {"sgd | server": Digests("d", "y")}))
+    assert golden_ledger.read() == repaired
 
 
 def test_every_algorithm_is_here():

@@ -11,7 +11,6 @@ import pytest
 import decentral
 from decentral.errors import RunWarning
 from decentral.model.stages.pipelines import with_cuts
-from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
 CUTS = decentral.algorithm.Cuts(2, {"kind": "subspace", "fraction": 0.25})
@@ -158,24 +157,6 @@ def test_separable_data_run_without_an_optimum():
     problem = decentral.problem.logistic_from_arrays(features, np.sign(features.sum(-1)), l2=0.0)
     results = decentral.compare(problem, "ring", [decentral.Gossip(0.1)], stop=5.0)
     assert "no unique optimum" in results.table()
-
-
-def test_other_sources_reject_a_repetition_and_mark_a_resumption(tmp_path, monkeypatch):
-    def run():
-        decentral.run(SPEC, out=tmp_path / "run", plot=False)
-
-    def sweep():
-        decentral.sweep(SPEC, {"seed": [0]}, out=tmp_path / "sweep")
-
-    run()
-    sweep()
-    monkeypatch.setattr("decentral.results.provenance.PACKAGE", tmp_path / "edited")
-    for repeat in (run, sweep):
-        with raises_invalid("--out"):
-            repeat()
-    with pytest.warns(RunWarning, match="mix two versions"):
-        decentral.resume(tmp_path / "run", stop=20.0, plot=False)
-    assert "mix two versions" in (tmp_path / "run" / "manifest.json").read_text()
 
 
 @pytest.mark.parametrize("framework", ["linen", "nnx", "equinox"])

@@ -262,7 +262,10 @@ HEAD = "time_s, op, worker, peer, id\n"
         (HEAD + "1,gradient,0.5,,", raises_invalid("worker", 1, got="0.5")),
         (HEAD + "1,gradient,zero,,", raises_invalid("worker", 1, got="zero")),
         (HEAD + "1,gradient,0,,\n2,gradient,3,,", raises_invalid("worker", 3, 1)),
-        (HEAD + "1,gradient,0,,\n2,gradient,1", raises_invalid("trace file", 3, 5, 2)),
+        (
+            HEAD + "1,gradient,0,,\n2,gradient,1",
+            raises_invalid("trace file", "Line 3", "3 cells", 5),
+        ),
         (
             "time_s,op,wroker\n1,gradient,0",
             raises_invalid("columns", "'worker'", got=["op", "time_s", "wroker"]),
@@ -271,7 +274,7 @@ HEAD = "time_s, op, worker, peer, id\n"
             "t,op,worker\n1,gradient,0",
             raises_invalid("columns", "'time_s'", got=["op", "t", "worker"]),
         ),
-        ("", raises_invalid("columns", got=[])),
+        ("", raises_invalid("trace file", "empty")),
         (
             HEAD.strip() + ",duration_s\n1,gradient,0,,,-2",
             raises_invalid("duration_s", 1, got=-2.0),

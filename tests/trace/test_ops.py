@@ -16,6 +16,7 @@ from decentral.trace.merging import merge
 from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.random_traces import ANSWERED, GROUPS, RING, N, matrix, traces
+from tests.helpers.series import in_series
 
 # Random traces may have overlapping exchanges. Both executors then use the weight 1, which is all
 # that matters here.
@@ -34,7 +35,9 @@ ALGORITHM = A2CiD2(
 def final(trace, executor, algorithm=ALGORITHM):
     task = problem.quadratic(n=N, d=3, noise=0.3, seed=1)
     record = Record(events=(len(trace),), states=True, evaluate=False)
-    result = decentral.replay(trace, task, algorithm, record=record, executor=executor)
+    with in_series(executor == "serial"):
+        executor = "batched" if executor == "serial" else executor
+        result = decentral.replay(trace, task, algorithm, record=record, executor=executor)
     return np.concatenate([np.asarray(leaf).ravel() for leaf in jax.tree.leaves(result.states[-1])])
 
 
@@ -44,9 +47,9 @@ def final(trace, executor, algorithm=ALGORITHM):
 @given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.seed_runs[0].seed))
 def test_waves_are_events_one_by_one(copies):
     trace = merge(copies)
-    np.testing.assert_allclose(
-        final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12
-    )
+    eager = final(trace, "sequential")
+    for executor in ("batched", "serial"):
+        np.testing.assert_allclose(final(trace, executor), eager, rtol=1e-11, atol=1e-12)
     for index, alone in enumerate(copies):
         assert trace.of_seed(index).hash == alone.hash
 
@@ -57,8 +60,9 @@ def test_waves_are_events_one_by_one(copies):
 @given(traces((*ANSWERED, "gradient", "gradient_start", "gradient_commit")))
 def test_a_server_and_workers(trace):
     algorithm = decentral.AsyncLocalSGD(ALGORITHM.optimizer, buffer=2, outer_momentum=0.5)
-    waves, eager = (final(trace, executor, algorithm) for executor in ("batched", "sequential"))
-    np.testing.assert_allclose(waves, eager, rtol=1e-11, atol=1e-12)
+    eager = final(trace, "sequential", algorithm)
+    for executor in ("batched", "serial"):
+        np.testing.assert_allclose(final(trace, executor, algorithm), eager, rtol=1e-11, atol=1e-12)
 
 
 def trace_of(*events, seed=0, groups=GROUPS):

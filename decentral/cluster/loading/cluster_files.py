@@ -28,6 +28,7 @@ from decentral._internal.config.overrides import (
     with_measured_cluster,
 )
 from decentral._internal.labeled import is_labeled
+from decentral._internal.omitted import omitted
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import (
     ComputeModel,
@@ -56,7 +57,12 @@ from decentral.cluster.loading.inheritance import (
     with_bases,
 )
 from decentral.cluster.loading.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATENCY_S
-from decentral.cluster.loading.sites import edge_indices, site_indices, sites_and_links
+from decentral.cluster.loading.sites import (
+    edge_indices,
+    reject_ambiguous_matrices,
+    site_indices,
+    sites_and_links,
+)
 from decentral.cluster.loading.spec import ClusterSpec, Site
 from decentral.cluster.prices import Prices
 from decentral.errors import (
@@ -70,6 +76,7 @@ from decentral.errors import (
     suggest,
 )
 from decentral.topology.graphs import TOPOLOGIES
+from decentral.topology.nodes import listed_order
 
 TAGS = ("read", "measured", "derived", "not checked", "assumed")
 """The tags that describe the origin of a value.
@@ -89,11 +96,11 @@ _SERVER = ("server_site", "server_nic_bytes_per_s")
 _GRAPH = ("kind", "n", "sites", "coordinates", "edges", "directed", "workers")
 _OF_SITE = ("workers", "speed", "optical_units")
 _UNITS_OF_BARE_PATH: dict[str, Table] = {
-    "latency_s": {"unit": "s", "round_trip": False},
-    "bandwidth_bytes_per_s": {"unit": "B/s"},
+    "latency_s": {"unit": omitted("s"), "round_trip": omitted(0)},
+    "bandwidth_bytes_per_s": {"unit": omitted("B/s")},
     "trace": {},
 }
-"""The settings that a path alone implies, and that a table with the key ``file`` must state."""
+"""The settings that a path alone implies, unless the header of its file states others."""
 
 
 def cluster_names() -> dict[str, Path]:
@@ -178,7 +185,9 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
     needs_sites |= isinstance(tables.get("server_site"), str)
     attributes = []
     for position, graph in enumerate(settings.graphs):
-        attributes.append(GraphAttributes(graph, named))
+        attributes.append(GraphAttributes(graph, named, settings.tables.get("links", {})))
+        attributes[-1].require_units()
+        reject_ambiguous_matrices(settings.tables, listed_order(graph))
         names_nodes = bool(sites) and sites.keys() <= set(map(str, graph))
         is_needed = (needs_sites or names_nodes) and not describes_network(tables)
         is_cluster = position == 0 and settings.graph is not None
@@ -584,14 +593,10 @@ def _check_file_tables(tables: Table, problems: list[str]) -> None:
             continue
         name = f"cluster.{section_name}.{key}"
         n_earlier_problems = len(problems)
-        # If the user wrote only a path, the units have defaults. A table must state them.
-        if section[key].pop("is_bare_path", False):
-            section[key] = _UNITS_OF_BARE_PATH[key] | section[key]
-        required = ("file", *_UNITS_OF_BARE_PATH[key])
-        problems += [
-            f"{name}.{setting}: missing." for setting in required if setting not in section[key]
-        ]
-        section[key] = _check(name, section[key], problems, schema=key)
+        defaults = _UNITS_OF_BARE_PATH[key] if section[key].pop("is_bare_path", False) else {}
+        if "file" not in section[key]:
+            problems.append(f"{name}.file: missing.")
+        section[key] = defaults | _check(name, section[key], problems, schema=key)
         if len(problems) > n_earlier_problems:
             # Keep the file from being read. A file of links also names the sites, so
             # they go with it.

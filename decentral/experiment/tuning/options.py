@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,11 +20,21 @@ from decentral._internal.metrics import (
     require_direction,
     require_recorded,
 )
-from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_flag,
+    check_integer,
+    check_number,
+)
+from decentral.simulation.inputs import check_seeds
 
 if TYPE_CHECKING:
     from decentral.results.record import Record
 
+FIRST_TUNING_SEED = 1_000_000
+"""The first default seed of the trials, which a growing number of reported seeds never reaches."""
 AUTO_TRIALS = 48
 """The default number of trials of each algorithm in an automatic search."""
 MOST_TRIALS = 1000
@@ -44,7 +55,7 @@ class Tune:
             ``optimizer.learning_rate`` applies to all algorithms. With an algorithm's name in
             front, as in ``gossip.optimizer.learning_rate``, it applies only to that algorithm and
             takes precedence. An algorithm without a list is not tuned, unless ``auto`` is set.
-        seeds: The number of tuning seeds. They differ from the seeds of the final run, so the
+        seeds: The number of tuning seeds, which start at 1,000,000, or a list of them. The
             reported results never use a tuning seed.
         metric: The metric that selects the best trial, by its mean over the tuning seeds. The
             default is ``record.target_metric`` if that is set. Otherwise, it is the first of these
@@ -67,19 +78,30 @@ class Tune:
         auto: Whether to search the settings that each algorithm declares in its method
             ``search_space``, by default with 48 trials. A list in ``algorithm`` then replaces or
             adds one setting.
+        stop: The end of the trials, in the unit of the run's stop. The default is the end of the
+            run. ``decentral resume --stop`` sets it, so that a longer run keeps its tuned values.
     """
 
     algorithm: dict | None = None
-    seeds: int = 3
+    seeds: int | tuple[int, ...] = 3
     metric: str | None = None
     target: float | Literal["final"] | None = None
     direction: Direction | None = None
     trials: int | None = None
     problem: dict | None = None
     auto: bool = False
+    stop: float | None = None
 
     def __post_init__(self) -> None:
-        check_integer("tune.seeds", self.seeds)
+        seeds = check_seeds(self.seeds, "tune.seeds")
+        if isinstance(seeds, list):
+            object.__setattr__(self, "seeds", tuple(seeds))
+        else:
+            check_integer("tune.seeds", self.seeds, 1, FIRST_TUNING_SEED)
+        if self.stop is not None:
+            end = check_number("tune.stop", self.stop, above=True)
+            if float(end).is_integer():  # A spec gives a float, which cannot count rounds.
+                object.__setattr__(self, "stop", int(end))
         if self.trials is not None:
             check_integer("tune.trials", self.trials, 1, MOST_TRIALS)
         is_number = isinstance(self.target, Real) and math.isfinite(self.target)
@@ -110,6 +132,26 @@ class Tune:
     def budget(self) -> int | None:
         """The number of trials of each algorithm, or None if all combinations are tried."""
         return self.trials or (AUTO_TRIALS if self.auto else None)
+
+    def seeds_beside(self, reported: Sequence[int]) -> tuple[int, ...]:
+        """Return the seeds of the trials.
+
+        Args:
+            reported: The seeds of the final run.
+
+        Raises:
+            InvalidInput: One of the listed tuning seeds is reported.
+        """
+        if not isinstance(self.seeds, tuple):
+            unused = (seed for seed in itertools.count(FIRST_TUNING_SEED) if seed not in reported)
+            return tuple(itertools.islice(unused, self.seeds))
+        if shared := [seed for seed in self.seeds if seed in reported]:
+            message = (
+                f"The seeds {shared} would choose the settings and also be reported. List other "
+                f"tuning seeds, or set tune.seeds={len(self.seeds)} to get unused ones."
+            )
+            raise Conflict("tune.seeds", message, got=list(self.seeds))
+        return self.seeds
 
     def grids(self, names: Sequence[str]) -> dict[str, dict[str, list]]:
         """Return the hyperparameter values to try, as ``{algorithm name: {key: list of values}}``.

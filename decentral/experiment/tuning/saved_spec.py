@@ -19,10 +19,10 @@ from decentral.errors import InvalidInput, collected_warnings
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.registry import REGISTRIES
 from decentral.experiment.spec import validate
-from decentral.results.folder import TASK_PREFIX, file_names
 from decentral.simulation.fingerprint import tree_hash
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.inputs import Method
+from decentral.storage.folder import TASK_PREFIX, file_names
 
 MISSING = "FILL IN"
 """The value of a key whose Python object a spec cannot describe."""

@@ -7,7 +7,7 @@ import functools
 from typing import Any
 
 from decentral.data.builtin import DataSet
-from decentral.data.partitions import PARTITIONS, check_alpha
+from decentral.data.partitions import PARTITIONS, partition_for
 from decentral.errors import check_choice, check_integer
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
@@ -39,7 +39,7 @@ class TrainingOptions:
     def __post_init__(self) -> None:
         check_integer("problem.n", self.n)
         check_choice("problem.partition", self.partition, (*PARTITIONS, "shared"))
-        check_alpha(self.partition, self.alpha)
+        object.__setattr__(self, "partition", partition_for(self.partition, self.alpha))
         check_choice("problem.initial", self.initial, ("common", "per_worker"))
         if self.batch_size is not None:
             check_integer("problem.batch_size", self.batch_size)

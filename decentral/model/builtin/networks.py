@@ -8,7 +8,7 @@ from typing import Literal
 
 from decentral._internal.cache import within_call
 from decentral.data.builtin import PixelScaling, labeled, markov
-from decentral.data.partitions import PartitionKind
+from decentral.data.partitions import OMITTED_ALPHA, OMITTED_PARTITION, PartitionKind
 from decentral.errors import check_integer, checks_keywords
 from decentral.model.builtin.assembly import TrainingOptions, network_problem
 from decentral.model.training import ModelProblem
@@ -39,8 +39,8 @@ def mlp(
     initialization: str = "pytorch",
     precision: str = "float32",
     parametrization: Parametrization = "standard",
-    partition: PartitionKind | Literal["shared"] = "iid",
-    alpha: float = 1.0,
+    partition: PartitionKind | Literal["shared"] = OMITTED_PARTITION,
+    alpha: float = OMITTED_ALPHA,
     weights: Weighting = "workers",
     batch_size: int | None = None,
     sampling: Sampling = "replacement",
@@ -86,8 +86,9 @@ def mlp(
         partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see
             :func:`partition`). With ``"shared"``, the data are not split, and every worker samples
             independently from the whole training set, as in the experiments of the A2CiD2 paper.
-        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give
-            more heterogeneous data.
+        alpha: The concentration parameter of the ``"dirichlet"`` partition, which it selects if
+            ``partition`` is omitted.
+            Smaller values give more heterogeneous data.
         weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"``
             weights all samples equally.
         validation_fraction: The fraction of the samples that is held out for validation, by
@@ -171,8 +172,8 @@ def transformer(
     initialization: str = "pytorch",
     precision: str = "float32",
     parametrization: Parametrization = "standard",
-    partition: PartitionKind | Literal["shared"] = "iid",
-    alpha: float = 1.0,
+    partition: PartitionKind | Literal["shared"] = OMITTED_PARTITION,
+    alpha: float = OMITTED_ALPHA,
     weights: Weighting = "workers",
     batch_size: int | None = None,
     sampling: Sampling = "replacement",
@@ -307,8 +308,8 @@ def moe(
     reversible: bool = False,
     initialization: str = "pytorch",
     precision: str = "float32",
-    partition: PartitionKind | Literal["shared"] = "iid",
-    alpha: float = 1.0,
+    partition: PartitionKind | Literal["shared"] = OMITTED_PARTITION,
+    alpha: float = OMITTED_ALPHA,
     weights: Weighting = "workers",
     batch_size: int | None = None,
     sampling: Sampling = "replacement",

@@ -16,6 +16,7 @@ from decentral.data import partitions
 from decentral.data.builtin import reject_second_test_set
 from decentral.data.datasets import Arrays, Dataset
 from decentral.data.images import IMAGE_SETS, Pair, read_images
+from decentral.data.partitions import OMITTED_ALPHA, OMITTED_PARTITION, partition_for
 from decentral.data.splits import Subset, training_size, without_test_size
 from decentral.errors import (
     Conflict,
@@ -85,8 +86,8 @@ def image_classifier(
     compute_dtype: str | None = None,
     batch_size: int = 16,
     accumulate: int = 1,
-    partition: Any = "iid",
-    alpha: float = 1.0,
+    partition: Any = OMITTED_PARTITION,
+    alpha: float = OMITTED_ALPHA,
     weights: Weighting = "workers",
     eval_samples: int = 2048,
     evaluate_training: bool = False,
@@ -151,8 +152,8 @@ def image_classifier(
         partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see
             :func:`partition`). With ``"shared"``, every worker shuffles the whole training set. You
             can also list each worker's indices into it.
-        alpha: The concentration of the Dirichlet partition. Small values give each
-            worker few classes.
+        alpha: The concentration of the Dirichlet partition, which it selects if ``partition`` is
+            omitted. Small values give each worker few classes.
         weights: With ``"workers"``, all workers have the same weight in the objective. With
             ``"samples"``, a worker's weight is its share of the images.
         eval_samples: The maximum number of validation images to evaluate. They are chosen
@@ -183,7 +184,7 @@ def image_classifier(
             "Your indices refer to all of data, so no part of it can be held out. Pass validation."
         )
         raise Conflict("problem.partition", message)
-    partitions.check_alpha(partition if is_named else "own", alpha)
+    partition = partition_for(partition, alpha)
     sources = _sources(data, path, validation, validation_fraction, test)
     classes = 1 + max(int(labels.max()) for _, labels in sources.values())
     images, targets = sources.pop("data")

@@ -217,6 +217,10 @@ class StagedTorchModel(TorchModel):
                 "stages", f"The stages do not give the model's gradient on a batch. {_ONE_PATH}"
             )
 
+    def _definition(self) -> dict[str, Any]:
+        names = {layer: name for name, layer in self._module.named_modules()}
+        return super()._definition() | {"stages": [names[block] for block in self._blocks]}
+
     def digest(self, batch: PyTree) -> str:
         digest = super().digest(batch)
         stages = self.stages(batch) if self.declares_stages else None

@@ -12,7 +12,6 @@ from decentral.analysis.names import proper_name
 from decentral.analysis.tables import column_of
 from decentral.plotting.metrics import log_axis, overview_panels
 from decentral.plotting.report.page import json_floats
-from decentral.plotting.style import styles
 
 
 class Curve(NamedTuple):
@@ -32,15 +31,15 @@ class Curve(NamedTuple):
 def curves_of(
     curves: Mapping[str, Curve],
     axes: Mapping[str, Mapping[str, Any]],
+    line_styles: Mapping[str, Mapping[str, Any]],
     targets: Mapping[str, float] | None = None,
     sampled_workers: int | None = None,
 ) -> dict[str, Any]:
     """Return the data of the charts, of which up to three are shown at first.
 
     Each x axis has a ``title``, and optionally ``log``, or ``categories`` with the labels of the
-    positions 0, 1, ... The other arguments are those of ``plot_metric``.
+    positions 0, 1, ... Each curve has a style. The other arguments are those of ``plot_metric``.
     """
-    line_styles = styles(curves)
     metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
     means = {
         name: [curve.metrics[name][0] for curve in curves.values() if name in curve.metrics]

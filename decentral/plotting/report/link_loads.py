@@ -12,7 +12,6 @@ import numpy as np
 from decentral._internal import ties
 from decentral.analysis.html import Content, element
 from decentral.plotting.style import STYLE
-from decentral.results import folder as folders
 from decentral.results.result import RunFolder
 
 if TYPE_CHECKING:
@@ -23,31 +22,38 @@ def link_loads_section(run: RunFolder) -> Content:
     """Return the figures of a run. Algorithms with identical traffic share one."""
     from decentral.analysis.link_load import LinkLoad
 
-    file = run.path / "links.npz"
-    if not file.is_file():
+    if not run.shared.links:
         return element(
             "p", "The load per link is not available. It is stored only with record.trace = true."
         )
-    arrays = folders.read_arrays(file, "links")
-    groups: dict[tuple, tuple[LinkLoad, list[str]]] = {}  # each distinct load, and its algorithms
-    # The keys are ALGORITHM/FIELD. All fields are arrays, except the final count of
-    # omitted messages.
-    algorithm_names = dict.fromkeys(key.rpartition("/")[0] for key in arrays)
-    for name in algorithm_names:
-        *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
+    groups: dict[
+        tuple, tuple[LinkLoad, list[str], Sequence[str]]
+    ] = {}  # each distinct load, and its algorithms
+    for name, arrays in run.shared.links.items():
+        # All fields are arrays, except the final count of omitted messages.
+        *columns, omitted = (arrays[field] for field in LinkLoad._fields)
         content_key = *(column.tobytes() for column in columns), int(omitted)
         load = LinkLoad._make([*columns, int(omitted)])
-        _, names = groups.setdefault(content_key, (load, []))
+        workers = _worker_names(run, name)
+        _, names, _ = groups.setdefault((*content_key, *workers), (load, [], workers))
         names.append(run.title_of(name))
-    worker_names = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
     caption = (
         "Means over the run of the first seed. Each half of an edge shows the traffic that leaves "
         "the node at that end, and the color of a node shows the utilization of its NIC. Unused "
         "links are dotted, and unlimited capacities are gray."
     )
-    figures = [_link_load(", ".join(names), load, worker_names) for load, names in groups.values()]
-    has_traffic = any(load.bytes_per_s.any() for load, _ in groups.values())
+    figures = [
+        _link_load(", ".join(names), load, workers) for load, names, workers in groups.values()
+    ]
+    has_traffic = any(load.bytes_per_s.any() for load, *_ in groups.values())
     return [figures, element("p", caption, class_="small") if has_traffic else None]
+
+
+def _worker_names(run: RunFolder, algorithm: str) -> Sequence[str]:
+    """Return the names of an algorithm's workers, which a pipeline may have in its own order."""
+    if run.manifest.labels and (trace := run.trace(algorithm)):
+        return trace.names
+    return run.manifest.labels or list(map(str, range(run.spec["topology"]["n"])))
 
 
 def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.plotting.report.curves import Curve, curves_of
+from decentral.plotting.style import variant_styles
 from decentral.results.comparison import Comparison
 from decentral.results.table import of_workers, rows_of
 
@@ -24,6 +25,7 @@ class _Line(NamedTuple):
     """The rows of a sweep's table that form one line, and the setting against which it is drawn."""
 
     key: str
+    variant: tuple[str, str]  # The method and its other settings.
     rows: list[Mapping[str, Any]]
 
 
@@ -43,7 +45,8 @@ def curves_of_sweep(
 
     metrics = _comparable_metrics(rows)
     curves = {}
-    for name, line in _connected_lines(rows, swept_keys).items():
+    lines = _connected_lines(rows, swept_keys)
+    for name, line in lines.items():
         # Connect the points from left to right.
         line.rows.sort(key=lambda row, key=line.key: positions[key][row[key]])
         x_values = {line.key: np.array([positions[line.key][row[line.key]] for row in line.rows])}
@@ -54,7 +57,11 @@ def curves_of_sweep(
         curves[name] = Curve(x_values, intervals)
     if not axes:
         return None
-    charts = curves_of(curves, axes)
+    line_styles = {}
+    for key in axes:
+        variants = {name: line.variant for name, line in lines.items() if line.key == key}
+        line_styles |= variant_styles(variants)
+    charts = curves_of(curves, axes, line_styles)
     summary = rows_of(list(comparison), is_raw=True)
     return charts | {"panels": [of_workers(metric, summary) for metric in charts["panels"]]}
 
@@ -82,7 +89,7 @@ def _connected_lines(
         for x_key in keys:
             fixed_settings = ", ".join(f"{key} = {row[key]}" for key in keys if key != x_key)
             label = f"{row['algorithm']} ({fixed_settings})" if fixed_settings else row["algorithm"]
-            line = lines.setdefault(label, _Line(key=x_key, rows=[]))
+            line = lines.setdefault(label, _Line(x_key, (row["algorithm"], fixed_settings), []))
             line.rows.append(row)
     return lines
 

@@ -72,12 +72,10 @@ class StageOrder(NamedTuple):
     Attributes:
         workers: The present indices of the workers in their new order, shape ``(workers,)``.
         placement: The name or else the index of each one's site.
-        saving: The share by which the sum of the times of a batch's messages falls.
     """
 
     workers: np.ndarray
     placement: tuple[str | int, ...]
-    saving: float
 
 
 def placement_setting(placement: Sequence[str | int]) -> str:
@@ -112,4 +110,4 @@ def order_along_network(environment: Environment) -> StageOrder | None:
         return None
     names = getattr(links, "sites", ()) or range(int(links.n_sites))
     placement = tuple(names[site] for site in links.site_of(best))
-    return StageOrder(best, placement, 1 - messages_ns(best) / messages_ns(given))
+    return StageOrder(best, placement)

@@ -21,6 +21,7 @@ class GradientAllReduce:
         size_bytes: The size of a gradient.
         schedule_s: The duration of the fastest ring or tree, or infinity if only NCCL applies.
         follows_nccl: Whether NCCL's closed form replaces that duration if it is faster.
+        jitter_factor: The factor by which the links' jitter lengthens that closed form.
         gradients: The number of gradients of a worker that share one all-reduce.
         overlap: The share of a gradient's time that can hide it, or None for that of the
             last backward pass.
@@ -30,6 +31,7 @@ class GradientAllReduce:
     size_bytes: float
     schedule_s: float
     follows_nccl: bool
+    jitter_factor: float = 1.0
     gradients: int = 1
     overlap: float | None = None
 

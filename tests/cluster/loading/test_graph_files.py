@@ -85,6 +85,7 @@ DAMAGED = {
         '<!DOCTYPE g SYSTEM "a>b" [<!ATTLIST node a CDATA "b">]>' + graphml(pair("a", "b")),
         "DTD",
     ),
+    "case.csv": ("source,target\nnodeA,nodea", "differ only in case"),
     "hash.csv": ("source,target\na,b\n#1,b", "Line 3"),
 }
 

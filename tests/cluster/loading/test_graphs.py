@@ -188,10 +188,10 @@ def test_workers_are_placed_by_name_and_numbers_by_value(load):
 @pytest.mark.parametrize(
     ("part", "name", "remedy"),
     [
-        *(("edges", name, "latency_s") for name in ("latency", "delay_ms", "RTT", "dist")),
+        *(("edges", name, "latency_s") for name in ("latency_std_ms", "length", "dist")),
         *(
             ("edges", name, "bandwidth_bytes_per_s")
-            for name in ("bandwidth", "LinkSpeed", "bw_gbps")
+            for name in ("capacity", "LinkSpeed", "LinkSpeedRaw", "speed")
         ),
         ("edges", "packet_loss", "Convert it to 'loss'"),
         ("nodes", "compute_s", "speed"),

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.slow
 pd = pytest.importorskip("pandas")
 
 NODES = {"from 0": [0, 2, 3, 1], "with gaps": [7, 40, 12, 3], "named": list("cadb")}
-NO_LABELS = "no labels.*pandas.DataFrame"
 
 
 def frame(graph, matrix):
@@ -71,17 +70,23 @@ def test_a_dataframe_is_matched_by_name_on_every_route(nodes, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_matrix_without_labels_gets_a_warning_only_if_the_nodes_were_sorted():
+def test_a_matrix_without_labels_is_rejected_only_if_its_two_orders_differ(tmp_path):
     graph = nx.path_graph(NODES["from 0"])
     latency_s = 0.2 * nx.floyd_warshall_numpy(graph, sorted(graph))
-    for matrix in (latency_s, pd.DataFrame(latency_s)):
-        with pytest.warns(decentral.RunWarning, match=NO_LABELS) as caught:
-            assert end_s(graph, {"links": {"latency_s": matrix}}) == pytest.approx(6.0)
-        assert len(caught) == 1
+    np.savetxt(tmp_path / "latency.csv", latency_s, delimiter=",")
+    for matrix in (latency_s, pd.DataFrame(latency_s), str(tmp_path / "latency.csv")):
+        with raises_invalid("cluster.links.latency_s", "no labels", "pandas.DataFrame"):
+            run(graph, {"links": {"latency_s": matrix}})
+    with raises_invalid("cluster.links.latency_s", "no labels"):
+        decentral.load_cluster(graph, links={"latency_s": latency_s})
+    listed = {"latency_s": 0.2 * nx.floyd_warshall_numpy(graph), "sites": list(map(str, graph))}
+    assert end_s(graph, {"links": listed}) == pytest.approx(6.0)
+    assert end_s(graph, {"links": {"latency_s": 0.2 - 0.2 * np.eye(4)}}) == pytest.approx(6.0)
     mixing = np.eye(4) - nx.laplacian_matrix(graph, sorted(graph)).toarray() / 3
-    with pytest.warns(decentral.RunWarning, match=NO_LABELS) as caught:
-        run(graph, protocol=decentral.Rounds(mixing=mixing))
-    assert len(caught) == 1
+    # In the other order, these weights would not be on the edges.
+    assert not run(graph, protocol=decentral.Rounds(mixing=mixing)).warnings
+    with raises_invalid("protocol.mixing", "no labels"):
+        run(nx.complete_graph(NODES["from 0"]), protocol=decentral.Rounds(mixing=mixing))
     in_order = nx.compose(nx.empty_graph(4), graph)
     result = run(in_order, {"links": {"latency_s": latency_s}}, decentral.Rounds(mixing=mixing))
     assert not result.warnings

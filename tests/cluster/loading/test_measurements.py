@@ -32,6 +32,7 @@ def write(tmp_path):
         (",0,1,2\n0,,10,30\n1,10,,20.5\n2,30,20.5,\n", "012"),
         ("a,b,c\n,10,30\n10,,20.5\n30,20.5,\n", "abc"),
         ("a,,10,30\nb,10,,20.5\nc,30,20.5,\n", "abc"),
+        ('src,dst,pos,rtt,pingCount\na,b,"3,4",10,5\na,c,,30,5\nb,c,,20.500,5\n', "abc"),
         ("a,b,10\na,c,30\nb,c,20.5\n", "abc"),
         ("src,dst,rtt\n0,1,10\n0,2,30\n1,2,20.5\n", "012"),
         ("\ufeffSource;Target;RTT (ms)\r\na;b;10\r\n\r\nb;c;20,5\r\nc;a;30\r\n", "abc"),
@@ -82,6 +83,9 @@ def test_bits_and_bytes(write, unit, expected):
         ("src,dst,rtt\na,b,1\nb,c,-1\n", "links.latency_s"),
         ("src,dst,rtt\na,b,1\nb,c,slow\n", "links.latency_s"),
         ("src,dst,rtt\na,b,1\nb,c\n", "links.latency_s"),
+        ("a,b,c,site\n0,1,2,a\n1,0,3,b\n2,3,0,c\n", "links.latency_s"),
+        ("src;dst;rtt\na;b;1,5\nb;c;1.200\n", "links.latency_s"),
+        ("src,dst,rtt\na,b,1 ms\nb,c,2 ms\n", "links.latency_s"),
         ("src,dst,min,max\na,b,1,2\n", "links.latency_s.column"),
     ],
 )
@@ -116,13 +120,68 @@ def test_wrong_units_are_reported(write):
         load_cluster({"links": {"latency_s": {"file": file, "unit": "ms"}}})
 
 
-def test_a_header_that_contradicts_the_unit_warns(write):
-    with warns_with(UserWarning, "rtt_us", "'us'"):
+def test_a_header_that_contradicts_the_unit_is_rejected(write):
+    with raises_invalid("links.latency_s.unit", "rtt_us", "'us'"):
         read_latencies(write("src,dst,rtt_us\na,b,300\n"), "ms", True)
-    with warns_with(UserWarning, "rtt_ms", "round_trip"):
+    with raises_invalid("links.latency_s.round_trip", "rtt_ms"):
         read_latencies(write("src,dst,rtt_ms\na,b,30\n"), "ms", False)
-    with warns_with(UserWarning, "bw_Mbps", "'Mb/s'"):
+    with raises_invalid("links.bandwidth_bytes_per_s.unit", "bw_Mbps", "'Mb/s'"):
         read_bandwidths(write("src,dst,bw_Mbps\na,b,300\n"), "MB/s")
+
+
+@pytest.mark.parametrize(
+    ("key", "header", "value"),
+    [
+        ("latency_s", "rtt_ms", 0.004),
+        ("latency_s", "Ping (µs)", 4e-6),
+        ("latency_s", "latencyMs", 0.008),
+        ("latency_s", "half_rtt_ms", 0.008),
+        ("latency_s", "rtt/2 (ms)", 0.008),
+        ("bandwidth_bytes_per_s", "mbps", 1e6),
+        ("bandwidth_bytes_per_s", "M bit/s", 1e6),
+        ("bandwidth_bytes_per_s", "megabits_per_second", 1e6),
+        ("bandwidth_bytes_per_s", "Rate (MB/s)", 8e6),
+        ("bandwidth_bytes_per_s", "bandwidth_Gbit_s", 1e9),
+        ("bandwidth_bytes_per_s", "GiB/s", 2.0**33),
+        ("bandwidth_bytes_per_s", "kbytes_per_second", 8e3),
+    ],
+)
+def test_the_header_supplies_the_unit(write, key, header, value):
+    links = load_cluster({"links": {key: write(f"src,dst,{header}\na,b,8\n")}}).links
+    assert getattr(links, key)[0][1] == pytest.approx(value)
+
+
+def test_a_unit_that_the_header_leaves_open_is_asked_for(write):
+    file = write("src,dst,rate_mb_s\na,b,8\n")
+    with raises_invalid("cluster.links.bandwidth_bytes_per_s.unit", "'MB/s', 'Mb/s'"):
+        load_cluster({"links": {"bandwidth_bytes_per_s": file}})
+    assert read_bandwidths(file, "MB/s").values[0, 1] == 8e6
+    assert read_latencies(write("rtt_ms,a,b\na,,8\nb,8,\n")).values[0, 1] == 0.004
+    assert read_latencies(write("ms,a,b\na,,8\nb,8,\n"), round_trip=False).values[0, 1] == 0.008
+    with raises_invalid("links.latency_s.unit"):
+        read_latencies(write("region,us-east,us-west\nus-east,,8\nus-west,8,\n"), round_trip=True)
+
+
+def test_no_column_of_sites_is_taken_because_it_comes_first(write):
+    rows = "red,a,red,b,10\nred,a,blue,c,30\nred,b,blue,c,20.5\n"
+    file = write("from_cloud,from_region,to_cloud,to_region,rtt_ms\n" + rows)
+    with raises_invalid("links.latency_s.target", "to_cloud, to_region"):
+        read_latencies(file)
+    found = read_latencies(file, source="from_region", target="to_region")
+    np.testing.assert_allclose(found.values, ONE_WAY_S)
+    found = read_latencies(write("day,one,other,rtt_ms\nMo,a,b,10\nTu,a,c,30\nTu,b,c,20.5\n"))
+    np.testing.assert_allclose(found.values, ONE_WAY_S)
+
+
+def test_the_spellings_of_a_site_are_one_site(write):
+    file = write("RTT (ms),LYON,KO\u0308LN,AA,aa\nLyon,,2,2,2\nKöln,2,,2,2\nAA,2,2,,2\naa,2,2,2,\n")
+    assert read_latencies(file).sites == ("Lyon", "Köln", "AA", "aa")
+    assert read_latencies(file, sites=["Ko\u0308ln", "lyon"]).values[0, 1] == 0.001
+
+
+def test_an_even_number_of_measurements_has_the_mean_of_the_middle_two(write):
+    file = write("src,dst,rtt_s\na,b,9\nb,a,1\na,b,2\na,b,4\na,b,1\n")
+    np.testing.assert_array_equal(read_latencies(file).values, [[NAN, 1.5], [0.5, NAN]])
 
 
 @pytest.mark.parametrize("rows", ["A,,120,200\nB,120,,140\nD,90,80,70", "D,90,80,70\nE,60,NA,50"])

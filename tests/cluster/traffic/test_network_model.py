@@ -475,7 +475,7 @@ def test_invalid_settings_are_rejected(settings):
     ("links", "message"),
     [
         (Links(tcp_window_bytes=1e6), "tcp_window_bytes .*latency"),
-        (Links(0.1, tcp_streams=4), "tcp_streams .*tcp_window_bytes"),
+        (Links(0.1, jitter="exponential", jitter_sigma=0.5), "jitter_sigma .*log_normal"),
         (Links(0.1, 1e6, duplex="half"), "duplex .*nic_bytes_per_s"),
     ],
 )

@@ -34,7 +34,7 @@ from decentral.workload.step.pipeline import bubble_s
 from tests.helpers.errors import raises_invalid
 from tests.helpers.pipelines import rows, shapes
 
-LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
+LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0, streams=2)
 """Every pass takes one tick."""
 DEPTHS = (2, 4, 8, 16, 32)
 
@@ -119,7 +119,7 @@ def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stage
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_rate_against_backprop(stages):
     stop = StopAtGradients(12 * stages)
-    rate = steady_rate(run(Pipeline(), stages, stop))
+    rate = steady_rate(run(Pipeline(streams=2), stages, stop))
     one_by_one = steady_rate(run(Pipeline(schedule="backprop"), stages, stop))
     reversible = steady_rate(run(Pipeline(schedule="backprop", reconstruct=1.0), stages, stop))
     # With two streams, no stage takes longer per batch than a forward and a backward pass.
@@ -134,10 +134,10 @@ def test_p4_rate_against_backprop(stages):
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_one_stream_and_a_window_of_j(stages):
     stop = StopAtGradients(12 * stages)
-    shared = steady_rate(run(Pipeline(streams=1), stages, stop))
+    shared = steady_rate(run(Pipeline(), stages, stop))
     # A measurement over a whole run gave 0.250 to 0.254.
     assert shared == pytest.approx(1 / 4, rel=1e-12)  # forward, backward and reconstruction
-    trace = run(Pipeline(window=stages), stages, stop)
+    trace = run(Pipeline(window=stages, streams=2), stages, stop)
     rate = steady_rate(trace, stages)
     assert rate == pytest.approx(stages / (4 * stages - 1), rel=1e-12)
     assert 0.75 <= 3 * rate <= 0.86
@@ -154,14 +154,14 @@ def test_p4_latency(latency_s, rate):
     Above 45, the window of 15 limits the rate to 15 / (31 + 14 c).
     """
     cluster = Cluster(links=Links(latency_s=latency_s))
-    trace = run(Pipeline(), 8, StopAtGradients(480), cluster=cluster)
+    trace = run(Pipeline(streams=2), 8, StopAtGradients(480), cluster=cluster)
     assert steady_rate(trace, 15) == pytest.approx(
         min(1 / 3, 15 / (31 + 14 * latency_s)), rel=1e-12
     )
     turns = trace.time_s[rows(trace, "turn")]
     assert 320 / (turns[-1] - turns[160]) == pytest.approx(rate, abs=2e-3)
     assert steady_rate(
-        run(Pipeline(window=43), 8, StopAtGradients(480), cluster=cluster)
+        run(Pipeline(window=43, streams=2), 8, StopAtGradients(480), cluster=cluster)
     ) == pytest.approx(1 / 3)
 
 
@@ -169,7 +169,7 @@ def test_p4_latency(latency_s, rate):
 @pytest.mark.parametrize("slow", [0, 3, 7])
 def test_p4_the_slowest_stage_sets_the_rate(slow):
     speeds = tuple(0.5 if j == slow else 1.0 for j in range(8))
-    trace = run(Pipeline(), 8, StopAtGradients(240), cluster=Cluster(speeds=speeds))
+    trace = run(Pipeline(streams=2), 8, StopAtGradients(240), cluster=Cluster(speeds=speeds))
     assert steady_rate(trace) == pytest.approx(1 / 6, rel=1e-12)
 
 

@@ -1,0 +1,213 @@
+"""The test whether stored work belongs to a method of a call.
+
+Within one version of decentral and its libraries, the hashes of the two identities decide. Another
+version may trace other programs, so an input then counts as changed only if its settings differ
+too. Its repairs and its events tell whether that version would compute another result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from itertools import filterfalse
+
+import jax
+
+from decentral._internal.config.plugins import named_in
+from decentral.errors import InvalidInput, collected_warnings
+from decentral.experiment.experiment import Experiment
+from decentral.experiment.extents import extent_of, with_extent
+from decentral.experiment.identity import (
+    LARGE_DATA,
+    OWN_CODE,
+    OWN_INPUTS,
+    CallIdentity,
+    events_hash,
+    identities_of,
+    input_of,
+    shared_identity,
+    traced_methods,
+    with_part_of_grid,
+)
+from decentral.experiment.input_files import require_same_inputs
+from decentral.experiment.spec import validate
+from decentral.problem import Problem
+from decentral.protocol.defaults import describe_protocol
+from decentral.results.stored_methods import StoredMethod
+from decentral.simulation.descriptions import Description
+from decentral.simulation.fingerprint import tree_hash
+from decentral.simulation.setup import Setup
+from decentral.storage.checkpoint import read_checkpoint
+from decentral.storage.formats import current_spec, has_algorithms, repairs_since
+from decentral.storage.manifest import Manifest
+from decentral.storage.provenance import software
+
+EDITED = "edited"
+_SHOWN_SETTINGS = 3
+
+
+class Recognizer:
+    """The comparison of stored work with the methods of a call, whatever its seeds and stop.
+
+    The hashes of a stored method cover its events, and the problems and graphs of its seeds. They
+    are therefore compared with those that the call's method has with the same extent.
+    """
+
+    def __init__(
+        self, experiment: Experiment, identities: Mapping[str, CallIdentity], manifest: Manifest
+    ) -> None:
+        self._experiment = experiment
+        self._identities = identities
+        self._manifest = manifest
+        self._extent = extent_of(experiment)
+        self._known: dict[str, CallIdentity | None] = {}
+        self._of_specs: dict[tuple, dict[str, str]] = {}
+
+    def is_version(self, name: str, stored: StoredMethod) -> bool:
+        """Return whether a stored method has the code, settings and shared inputs of ``name``."""
+        return not self.obstacle(name, stored)
+
+    def obstacle(self, name: str, stored: StoredMethod) -> str:
+        """Say in a few words why a stored method is no version of ``name``, or return ``""``."""
+        identity = self._identity(name, stored, is_whole=True)
+        if identity is None:
+            return EDITED
+        manifest = stored.run.manifest
+        changed = self.differences(identity, stored)
+        repairs = repairs_since(manifest.revision, identity.settings)
+        if repairs or not changed:
+            return " and ".join(repairs)
+        if changed == ["events"] and not manifest.is_of_this_version:
+            return "this version gives it other events"
+        names = [name for name in _other_settings(identity, stored) if input_of(name) in changed]
+        names = [name for name in names if name != "events"]
+        is_unsure = not stored.identity.settings or all(map(_is_of_code, names))
+        if is_unsure and not manifest.is_of_this_version:
+            return "edited, or stored by a version that cannot be compared"
+        return _account(identity, stored, names)
+
+    def differences(self, identity: CallIdentity, stored: StoredMethod) -> list[str]:
+        """Return the names of the inputs in which a stored method differs from an identity."""
+        changed = _other_hashes(identity, stored.identity.hashes)
+        if not changed or stored.run.manifest.is_of_this_version:
+            return changed
+        if stored.identity.settings:
+            inputs = set(map(input_of, _other_settings(identity, stored)))
+            return [key for key in changed if key in inputs]
+        if _differs_in_format_0(self._experiment.problem_at(0).value):
+            return changed
+        changed = _other_hashes(identity, self._present_hashes(stored))
+        if OWN_CODE in changed and identity.built_in and _has_run(stored, identity.built_in):
+            changed.remove(OWN_CODE)
+        return changed
+
+    def shared_differences(self, name: str, stored: StoredMethod) -> list[str]:
+        """Return the names of the shared inputs that the user is known to have changed."""
+        manifest = stored.run.manifest
+        # The stored spec states the defaults that have changed since, which the call may omit.
+        source = current_spec(self._manifest.source or {}, manifest.revision)
+        is_same_request = (manifest.source, manifest.input_hashes) == (
+            source,
+            self._manifest.input_hashes,
+        )
+        if is_same_request and _is_plain_spec(manifest) and not manifest.is_of_this_version:
+            return []  # The new version has made any change, so another folder would not help.
+        identity = self._identity(name, stored, is_whole=False)
+        if identity is None:
+            return []
+        changed = self.differences(identity, stored)
+        if not manifest.is_of_this_version and stored.identity.settings:
+            # Code may only seem edited, so it is computed again instead of being refused.
+            certain = filterfalse(_is_of_code, _other_settings(identity, stored))
+            changed = list(filter(set(map(input_of, certain)).__contains__, changed))
+        elif manifest.versions.get("jax") != software()["versions"]["jax"]:
+            changed = [key for key in changed if key != "problem"]  # It has a program in its hash.
+        return [key for key in changed if key not in OWN_INPUTS]
+
+    def _identity(self, name: str, stored: StoredMethod, *, is_whole: bool) -> CallIdentity | None:
+        """Return a method's identity with a stored extent, or None if it cannot run with that."""
+        extent = stored.hashed_extent.or_else(self._extent)
+        if name not in self._experiment.grids():
+            extent = self._extent._replace(seeds=extent.seeds, stop=extent.stop)
+        searching = with_part_of_grid(self._experiment, name, stored.identity.grid)
+        if extent == self._extent and searching is self._experiment:
+            return self._identities[name]
+        key = repr((name, extent, searching.grids().get(name), is_whole))
+        if key not in self._known:
+            self._known[key] = None
+            with collected_warnings(), contextlib.suppress(InvalidInput, ValueError):
+                other = with_extent(searching, extent)
+                self._known[key] = (
+                    _identity_of(other, name) if is_whole else shared_identity(other, name)
+                )
+        return self._known[key]
+
+    def _present_hashes(self, stored: StoredMethod) -> dict[str, str]:
+        """Return the hashes that this version gives to a method without settings, by its spec."""
+        manifest, hashes = stored.run.manifest, stored.identity.hashes
+        key = stored.run.path, stored.name
+        if key not in self._of_specs and _is_plain_spec(manifest):
+            self._of_specs[key] = hashes
+            with collected_warnings(), contextlib.suppress(InvalidInput, ValueError, KeyError):
+                require_same_inputs(manifest.source, manifest.input_hashes)
+                experiment = validate(manifest.source).experiment(self._experiment.cache)
+                experiment = with_extent(experiment, stored.hashed_extent)
+                if manifest.measured_s is not None:
+                    experiment = experiment.with_measurement(manifest.measured_s)
+                trace_hashes = manifest.trace_hash.get(manifest.trace[stored.name], ())
+                # A spec does not tell whether its events or its large files have changed.
+                kept = {"events": events_hash(trace_hashes)}
+                kept |= {key: hashes[key] for key in ("events", LARGE_DATA) if key in hashes}
+                self._of_specs[key] = _identity_of(experiment, stored.name).hashes | kept
+        return self._of_specs.get(key, hashes)
+
+
+def _identity_of(experiment: Experiment, name: str) -> CallIdentity:
+    return identities_of(experiment, traced_methods(experiment, [], {}, [name]))[name]
+
+
+def _has_run(stored: StoredMethod, setup: Setup) -> bool:
+    """Return whether the final state of a method without settings is that of a built-in one."""
+    summary = stored.run.finished_algorithms.get(stored.name)
+    if not (summary and setup.protocol and stored.final_states):
+        return False
+    arrays = read_checkpoint(stored.final_states[0].file)
+    has_same_protocol = summary.get("protocol") == describe_protocol(setup.protocol)
+    return has_same_protocol and has_algorithms(arrays, setup.algorithms, tree_hash)
+
+
+def _differs_in_format_0(problem: Problem) -> bool:
+    """Return whether a repair before format 1, whose manifests look alike, may concern a run."""
+    has_statistics = problem.model is not None and jax.tree.leaves(problem.model.initial_state())
+    return problem.weights == "samples" or bool(has_statistics)
+
+
+def _is_plain_spec(manifest: Manifest) -> bool:
+    """Return whether a run has a spec that names none of the user's code."""
+    return (
+        bool(manifest.source) and "import" not in manifest.source and not named_in(manifest.source)
+    )
+
+
+def _other_hashes(identity: CallIdentity, stored: Mapping[str, str]) -> list[str]:
+    # Older folders have only the hash of a sample of large data.
+    known = {LARGE_DATA: identity.hashes.get(LARGE_DATA), **stored}
+    return [name for name, own in identity.hashes.items() if known.get(name) != own]
+
+
+def _other_settings(identity: CallIdentity, stored: StoredMethod) -> list[str]:
+    return Description(identity.settings, identity.defaults).differences(stored.identity.settings)
+
+
+def _is_of_code(setting: str) -> bool:
+    return setting.endswith((".code", ".numbers"))
+
+
+def _account(identity: CallIdentity, stored: StoredMethod, names: list[str]) -> str:
+    """Name some changed settings if all of them now have their default."""
+    if not names or not identity.defaults.issuperset(names):
+        return EDITED
+    return ", ".join(
+        f"{name} was {stored.identity.settings.get(name)!r} and is now {identity.settings[name]!r}"
+        for name in names[:_SHOWN_SETTINGS]
+    )

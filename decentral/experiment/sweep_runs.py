@@ -1,0 +1,105 @@
+"""The folder and the status of the run that a point of a sweep asks for."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NamedTuple
+
+from decentral._internal.config.grid import Point
+from decentral._internal.config.plugins import named_in
+from decentral.cluster import MeasuredTime
+from decentral.errors import InvalidInput, collected_warnings
+from decentral.experiment.batch import precision_of, stored_work
+from decentral.experiment.extents import as_begun
+from decentral.experiment.hashing import hash_of, source_hash
+from decentral.experiment.identity import identities_of
+from decentral.experiment.input_files import large_file_times
+from decentral.experiment.reuse import Reuse
+from decentral.experiment.reused_results import has_current_scores
+from decentral.experiment.spec import Spec, validate
+from decentral.experiment.sweep_history import SweepHistory
+from decentral.results.stored_methods import manifests_of, readable_methods
+from decentral.simulation.inputs import Cache
+from decentral.storage.manifest import Manifest
+from decentral.storage.sweep_record import status_of
+
+ID_DIGITS = 12
+
+
+class Located(NamedTuple):
+    """A run of a sweep.
+
+    Attributes:
+        id: The name of its folder.
+        status: As in ``SweepPlan.status``.
+        unchecked_reason: Why the id may miss an edit of the user's code, or an empty string.
+        causes: The finished methods that this version computes again, each with the reason.
+    """
+
+    id: str
+    status: str
+    unchecked_reason: str
+    causes: list[str]
+
+
+def located(spec: Spec, point: Point, history: SweepHistory, cache: Cache) -> Located:
+    """Find the run of a point, which keeps the id that an earlier version has given to it."""
+    run_id, unchecked_reason = run_id_of(spec, cache)
+    if not history.folder_of(run_id).is_dir():
+        versions = history.versions(point)
+        run_id = next((each for each in versions if _is_run(spec, each, history, cache)), run_id)
+    folder = history.folder_of(run_id)
+    status, _ = status_of(folder)
+    causes = []
+    if status == "finished":
+        manifest = Manifest.read(folder)
+        if manifest.identities and not manifest.is_of_this_version:
+            _, causes = _work_in(spec, run_id, history, cache).descriptions()
+        if causes:
+            status = "outdated"
+        elif named_in(spec.as_dict()):
+            with precision_of(spec), collected_warnings():
+                if not has_current_scores(folder, spec.experiment(cache)):
+                    status = "outdated"
+    return Located(run_id, status, unchecked_reason, causes)
+
+
+def run_id_of(spec: Spec, cache: Cache) -> tuple[str, str]:
+    """Return the id of a new run, and why it may miss an edit of the user's code, if it may."""
+    has_own_code = bool(named_in(spec.as_dict()))
+    if has_own_code and not measures_time(spec):
+        with precision_of(spec), collected_warnings():
+            identities = identities_of(spec.experiment(cache)).values()
+        # Two points remain two runs even if a setting has no effect.
+        text = repr((source_hash(spec, with_code=False), [each.hashes for each in identities]))
+        reason = max(identity.unchecked_reason for identity in identities)
+        return hash_of(text.encode())[:ID_DIGITS], reason
+    digest = source_hash(spec)
+    if times_ns := large_file_times(spec.as_dict()):
+        digest = hash_of(repr((digest, times_ns)).encode())
+    return digest[:ID_DIGITS], "the time of a gradient is measured in each run" * has_own_code
+
+
+def measures_time(spec: Spec) -> bool:
+    """Return whether a run would measure the time of a gradient on this machine."""
+    cluster = spec.experiment().cluster
+    compute = cluster and cluster.compute
+    return isinstance(compute, MeasuredTime) and compute.needs_problem
+
+
+def _is_run(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> bool:
+    """Return whether a stored run has this spec, and no method of it has been edited since."""
+    with contextlib.suppress(InvalidInput):
+        if validate(history.runs[run_id].tables).as_dict() == spec.as_dict():
+            reuse = _work_in(spec, run_id, history, cache)
+            stored = [method.name for method in readable_methods(history.folder_of(run_id))]
+            return bool(stored) and all(reuse.work[name].sources for name in stored)
+    return False
+
+
+def _work_in(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> Reuse:
+    donors = [history.folder_of(run_id)]
+    with precision_of(spec), collected_warnings():
+        manifest = Manifest()
+        experiment = as_begun(spec.experiment(cache), manifests_of(donors), manifest)
+        return stored_work(experiment, [], donors, manifest)

@@ -1,0 +1,66 @@
+"""The record ``sweep.json`` of a sweep folder, and the status of the runs that it lists.
+
+In ``sweep.json``, ``source`` is the base spec. Each run has an ``id``, the number of the ``group``
+with which it is computed, and under ``set`` its changes to the base spec by dotted key. An
+unfinished run may have ``donors``, the ids of runs whose work it reuses, and a ``stand_in``, whose
+``methods`` are loaded in its place. ``earlier`` has the ``source`` and the replaced ``runs`` of
+earlier calls.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from decentral._internal import files
+from decentral.errors import InvalidInput
+from decentral.storage import folder as folders
+from decentral.storage import formats
+from decentral.storage.manifest import Manifest
+
+FILE = "sweep.json"
+
+
+def is_sweep(directory: str | Path) -> bool:
+    """Return whether a folder holds a sweep."""
+    return os.path.isfile(Path(directory) / FILE)
+
+
+def read(folder: Path) -> dict[str, Any]:
+    """Return the contents of a folder's ``sweep.json``."""
+    if not is_sweep(folder):
+        advice = "The command decentral sweep SPEC creates one."
+        raise InvalidInput("DIR", str(folder), f"a sweep folder (one with a {FILE})", advice)
+    record = folders.read_json(folder / FILE, "sweep")
+    formats.require_known(record, folder / FILE)
+    expected_types = {"name": str, "source": dict, "search": str, "provenance": dict, "runs": list}
+    # Errors in this block, including missing keys, are reported as a damaged file.
+    with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
+        for key, expected_type in expected_types.items():
+            if not isinstance(record[key], expected_type):
+                raise ValueError(f"{key} is {record[key]!r}")
+        record = formats.current_sweep(record)
+        for call in (record, *record["earlier"]):
+            for run in call["runs"]:
+                stand_in = run.get("stand_in", {"id": run["id"], "methods": []})
+                # The ids become paths.
+                ids = [run["id"], stand_in["id"], *run.get("donors", ())]
+                types = map(type, (call["source"], run["set"], run["group"], stand_in["methods"]))
+                has_valid_ids = all(re.fullmatch("[0-9a-f]+", run_id) for run_id in ids)
+                if [*types] != [dict, dict, int, list] or not has_valid_ids:
+                    raise ValueError(f"a run is {run!r}")
+    return record
+
+
+def status_of(folder: Path) -> tuple[str, dict[str, Any] | None]:
+    """Return the ``status`` and the ``failure`` of a run, as in ``SweepRun``."""
+    if not (folders.no_link(folder) / folders.MANIFEST).is_file():
+        return "missing", None
+    manifest = Manifest.read(folder)
+    if manifest.status == "failed":
+        return "failed", {"message": manifest.error}
+    if manifest.status == "finished" and not manifest.needs_update:
+        return "finished", None
+    return "missing", None
