@@ -152,7 +152,7 @@ def activity(trace: Trace) -> Activity:
             earlier event started.
     """
     slots = slots_of(trace)
-    direct_messages = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
+    direct_messages = joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
     between_passes = where(trace, lambda op: op.is_of_pipeline and op.has_computation)[
         direct_messages.event
     ]
@@ -160,19 +160,19 @@ def activity(trace: Trace) -> Activity:
     mixing_messages = _mixing_messages(trace, entries)
     group_operations = _group_operations(trace, entries)
     return Activity(
-        compute=_joined(
+        compute=joined(
             [
                 _timed_computations(trace),
                 _started_computations(trace, slots),
                 gradients_of_groups(trace, slots),
             ]
         ),
-        communication=_joined([direct_messages.where(~between_passes), group_operations]),
-        messages=_joined([direct_messages, mixing_messages]),
+        communication=joined([direct_messages.where(~between_passes), group_operations]),
+        messages=joined([direct_messages, mixing_messages]),
     )
 
 
-def _intervals(
+def intervals_of(
     worker: ArrayLike,
     start_s: ArrayLike,
     end_s: ArrayLike,
@@ -185,7 +185,7 @@ def _intervals(
     return Intervals(*np.broadcast_arrays(worker, start_s, end_s, event, outcome, sender, receiver))
 
 
-def _joined(parts: Sequence[Intervals]) -> Intervals:
+def joined(parts: Sequence[Intervals]) -> Intervals:
     """Concatenate tables of intervals, and convert the columns to their documented dtypes."""
     dtypes = (np.int64, np.float64, np.float64, np.int64, np.int8, np.int64, np.int64)
     columns = (np.concatenate(pieces) for pieces in zip(*parts, strict=True))
@@ -237,7 +237,7 @@ def _mixing_messages(trace: Trace, entries: _GroupEntries) -> Intervals:
     receiver = entries.receiver[entries.is_mixing_message]
     start_s, end_s = _participation_s(trace, event, receiver)
     outcome = np.where(entries.is_lost[entries.is_mixing_message], Outcome.LOST, Outcome.DONE)
-    return _intervals(sender, start_s, end_s, event, outcome, sender, receiver)
+    return intervals_of(sender, start_s, end_s, event, outcome, sender, receiver)
 
 
 def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:
@@ -248,7 +248,7 @@ def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:
     receiver_keys = (entries.event * trace.n_workers + entries.receiver)[entries.is_mixing_message]
     event, worker = np.divmod(np.union1d(sender_keys, receiver_keys), trace.n_workers)
     start_s, end_s = _participation_s(trace, event, worker)
-    return _intervals(worker, start_s, end_s, event)
+    return intervals_of(worker, start_s, end_s, event)
 
 
 def _participation_s(
@@ -286,7 +286,7 @@ def _timed_computations(trace: Trace) -> Intervals:
     start_s, end_s = spans_s(trace)
     outcome = np.where(end_s[events] > trace.horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
     until_s = np.minimum(end_s[events], trace.horizon_s)
-    return _intervals(trace.operands[events, 0], start_s[events], until_s, events, outcome)
+    return intervals_of(trace.operands[events, 0], start_s[events], until_s, events, outcome)
 
 
 def _started_computations(trace: Trace, slots: Slots) -> Intervals:
@@ -297,7 +297,7 @@ def _started_computations(trace: Trace, slots: Slots) -> Intervals:
     slots = slots.where(is_gradient & (~slots.reads | has_request))
     is_running = slots.used < 0
     end_s = np.where(is_running, trace.horizon_s, trace.actual_time_s[slots.used])
-    return _intervals(
+    return intervals_of(
         worker=trace.operands[slots.put, 0],
         start_s=trace.actual_time_s[slots.put],
         end_s=np.minimum(end_s, request_s[slots.put]),
@@ -368,7 +368,7 @@ def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
         start_s[overlaps] = _one_after_another(
             worker[overlaps], duration_s[overlaps], earliest_s, latest_s, trace.n_workers
         )
-    return _intervals(worker, start_s, start_s + duration_s, event)
+    return intervals_of(worker, start_s, start_s + duration_s, event)
 
 
 @njit
@@ -473,7 +473,7 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
             else:
                 span_s = (start_s[events], end_s[events])
             worker = sender if is_upload else receiver
-            yield _intervals(worker, *span_s, events, sender=sender, receiver=receiver)
+            yield intervals_of(worker, *span_s, events, sender=sender, receiver=receiver)
 
 
 def _nodes_at(trace: Trace, events: np.ndarray, place: int) -> np.ndarray:
@@ -581,7 +581,7 @@ def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
     done = done or activity(trace)
 
     def covered_s(*parts: Intervals) -> np.ndarray:
-        intervals = _joined(parts)
+        intervals = joined(parts)
         intervals = intervals.where(np.argsort(intervals.start_s, kind="stable"))
         end_s = np.minimum(intervals.end_s, trace.horizon_s)
         start_s = without_overlap(intervals.worker, intervals.start_s, end_s, trace.n_workers)

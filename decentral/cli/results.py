@@ -138,6 +138,10 @@ def _add_trace(commands: Commands) -> None:
             "gantt_NAME.png per trace"
         ),
     )
+    for option, key, end in (("--from", "from_s", "start"), ("--until", "until_s", "end")):
+        parser.add_argument(
+            option, dest=key, type=float, metavar="SECONDS", help=f"the {end} of the Gantt chart"
+        )
     parser.add_argument(
         "--perfetto",
         metavar="FILE",
@@ -242,6 +246,10 @@ def trace(options: argparse.Namespace) -> None:
 
     # Algorithms that ran on the same events share one stored trace.
     traces, trace_name_of_algorithm = _load_traces(_run_of_sweep(options.dir, options.where))
+    if not options.gantt and (options.from_s, options.until_s) != (None, None):
+        raise Conflict(
+            "--gantt", "--from and --until select a part of a Gantt chart. Name its file."
+        )
     if options.only is not None:
         traces = _selected(traces, trace_name_of_algorithm, options.only.split(","))
         # Each selected algorithm now has its own entry, so no notes on sharing are needed.
@@ -279,7 +287,7 @@ def trace(options: argparse.Namespace) -> None:
                 f"--cluster {quoted(options.cluster)}"
             )
         if options.gantt:
-            _draw_gantt_charts(traces, options.gantt)
+            _draw_gantt_charts(traces, options)
             print(sharing_notes, end="")
 
 
@@ -354,11 +362,18 @@ def _selected(
     return {name: known[name] for name in names}
 
 
-def _draw_gantt_charts(traces: Mapping[str, Trace], target: str) -> None:
+def _draw_gantt_charts(traces: Mapping[str, Trace], options: argparse.Namespace) -> None:
     """Save a chart of each trace, with its name in the file name if there are several."""
     from decentral.plotting.gantt import gantt_figure
 
-    stem, suffix = os.path.splitext(target)
+    stem, suffix = os.path.splitext(options.gantt)
     for name, events in traces.items():
-        path = target if len(traces) == 1 else f"{stem}_{name}{suffix}"
-        print(save_requested_figure("--gantt", path, gantt_figure(events, title=name)), flush=True)
+        path = options.gantt if len(traces) == 1 else f"{stem}_{name}{suffix}"
+        try:
+            figure = gantt_figure(
+                events, from_s=options.from_s or 0.0, until_s=options.until_s, title=name
+            )
+        except InvalidInput as error:
+            option = {"from_s": "--from", "until_s": "--until"}.get(error.name, error.name)
+            raise error.renamed(option) from None
+        print(save_requested_figure("--gantt", path, figure), flush=True)

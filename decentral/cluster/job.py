@@ -106,6 +106,12 @@ class Job:
         """The bits of a parameter or an activation, which are 32 in float32 and else 16."""
         return 32 if dict(self.parallelism).get("precision") in ("fp32", "tf32") else 16
 
+    @property
+    def sets_sizes(self) -> bool:
+        """Whether the job determines the bytes of messages, at least once a model is known."""
+        has_precision = "precision" in dict(self.parallelism)
+        return bool(self.model or self.message_bits or self.optimizer_bytes or has_precision)
+
     def gradient_batch(self, hardware: Sequence[Hardware], gradients_per_update: int) -> int:
         """Return the sequences or samples in one gradient, which all workers have in common.
 

@@ -19,7 +19,7 @@ from .closed_forms import memory as memory
 from .closed_forms import model_from as model_from
 from .closed_forms import of_device as of_device
 from .closed_forms import search as search
-from .planning import Plan as Plan
+from .plan_report import Plan as Plan
 from .planning import plan as plan
 from .pricing import Price as Price
 from .pricing import price as price

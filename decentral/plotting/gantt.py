@@ -24,10 +24,11 @@ from decentral.analysis.activity import (
     utilization,
 )
 from decentral.analysis.events import where
+from decentral.analysis.outages import outages
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.analysis.staleness import Staleness, staleness
 from decentral.analysis.traffic import Traffic, bytes_per_link
-from decentral.errors import InvalidInput
+from decentral.errors import InvalidInput, check_number
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
 from decentral.results.result import Result
@@ -44,6 +45,8 @@ _COMPUTE = BLUE
 _COMMUNICATION = OTHERS[1]
 _LOST = RED
 _IDLE = "#dcdcdc"
+_DOWN = "#303030"
+_DOWNLOAD = "#2a9d8f"
 _GRAY = "#6b6b6b"
 _FRAMES = "#3f7f3f"
 _MOST_WORKERS = 32
@@ -123,7 +126,7 @@ def chart_of(trace: Trace, most: int = _MOST_WORKERS, like: Chart | None = None)
 
 
 def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list[Lane]:
-    """Return the lanes of computation and communication, or of a pipeline's two passes."""
+    """Return the lanes of computation and communication or of a pipeline's passes, and outages."""
 
     def in_rows(part: Intervals) -> Intervals:
         """Replace workers by their rows, and drop the intervals of workers that are not shown."""
@@ -131,6 +134,14 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
         return part._replace(worker=rows).where(rows >= 0)
 
     compute = in_rows(intervals.compute)
+    absences = []
+    if (absent := outages(trace, intervals)) is not None:
+        kinds = ("down", _DOWN), ("downloading the state", _DOWNLOAD), ("waiting", _IDLE)
+        absences = [
+            Lane(label, color, top=0.1, height=0.8, bars=in_rows(bars))
+            for (label, color), bars in zip(kinds, absent, strict=True)
+            if bars.worker.size
+        ]
     if not trace.has_stages:
         return [
             Lane("computing", _COMPUTE, top=0.1, height=0.5, bars=compute),
@@ -141,6 +152,7 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
                 height=0.27,
                 bars=in_rows(intervals.communication),
             ),
+            *absences,
         ]
     # In a pipeline, only the event of a forward pass marks the start of its computation.
     is_forward_event = where(trace, lambda op: op.starts_timed_computation)
@@ -151,6 +163,7 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
     return [
         Lane("forward", _COMPUTE, top=0.1, height=0.38, bars=compute.where(is_forward)),
         Lane(backward_label, PURPLE, top=0.52, height=0.38, bars=compute.where(~is_forward)),
+        *absences,
     ]
 
 
@@ -208,16 +221,18 @@ def _beginning_s(trace: Trace, intervals: Activity) -> float:
 def gantt_figure(
     trace: Trace | Result,
     *,
+    from_s: float = 0.0,
     until_s: float | None = None,
     title: str = "",
     message_bytes: float | None = None,
 ) -> ShownFigure:
-    """Draw a Gantt chart of the beginning of a run, together with statistics of the whole run.
+    """Draw a Gantt chart of a part of a run, together with statistics of the whole run.
 
     The figure has four panels:
 
     - The Gantt chart shows when each worker was active, for at most 32 workers. If the run uses
-      optical accelerators, they get rows too.
+      optical accelerators, they get rows too. With outages, it also shows when a worker was down,
+      downloaded a state, or waited.
     - The panel beside it shows the fraction of the whole run that each worker spent computing,
       communicating and idle.
     - The lower left panel is a histogram of the staleness of the gradients. If the workers take
@@ -228,9 +243,9 @@ def gantt_figure(
     Args:
         trace: The log of the run's events, such as ``result.trace``. If it has several seeds,
             the first is drawn.
-        until_s: The end of the Gantt chart in simulated seconds. By default, the chart ends when
-            the slowest worker has computed 12 gradients or the fastest has computed 24,
-            whichever comes first.
+        from_s: The start of the Gantt chart in simulated seconds.
+        until_s: Its end. By default, the chart is as long as the slowest worker needs for its first
+            12 gradients or the fastest for 24, whichever is shorter.
         title: The title of the figure.
         message_bytes: The size in bytes of one message of the algorithm. If it is omitted, the
             traffic panel shows numbers of messages instead of bytes.
@@ -240,7 +255,7 @@ def gantt_figure(
         :func:`~decentral.plotting.save_figure` writes it to a file.
 
     Raises:
-        InvalidInput: ``until_s`` is not a positive, finite number.
+        InvalidInput: The two times are not in order, or the run ends before ``from_s``.
     """
     import matplotlib
     from matplotlib.layout_engine import ConstrainedLayoutEngine
@@ -248,8 +263,9 @@ def gantt_figure(
 
     from decentral.plotting.figure import ShownFigure
 
-    if until_s is not None and not 0 < until_s < np.inf:
-        raise InvalidInput("until_s", until_s, "a positive, finite number of seconds")
+    check_number("from_s", from_s)
+    if until_s is not None and not from_s < until_s < np.inf:
+        raise InvalidInput("until_s", until_s, f"a finite number of seconds above {from_s:g}")
     if isinstance(trace, Result):
         if trace.trace is None:
             raise InvalidInput(
@@ -258,9 +274,11 @@ def gantt_figure(
         trace = trace.trace
     seed_runs = trace.seed_runs
     trace = trace.of_seed(0)
+    if from_s and from_s >= trace.horizon_s:
+        raise InvalidInput("from_s", from_s, f"a time before the run ends at {trace.horizon_s:g} s")
     chart = chart_of(trace)
     # A run of zero duration still needs a time axis of positive length.
-    until_s = min(until_s or chart.beginning_s, trace.horizon_s) or 1.0
+    until_s = min(until_s or from_s + chart.beginning_s, trace.horizon_s) or 1.0
     chart_height_in = min(0.32 * len(chart.names), 6.4)
     with matplotlib.rc_context(STYLE):
         layout = ConstrainedLayoutEngine(w_pad=0.08, h_pad=0.09, wspace=0.02, hspace=0.03)
@@ -269,27 +287,26 @@ def gantt_figure(
         # traffic are below them.
         grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + chart_height_in, 2.6))
         chart_axes = figure.add_subplot(grid[0, :6])
-        draw_bars(chart_axes, chart, 0.0, until_s)
+        draw_bars(chart_axes, chart, from_s, until_s)
         chart_axes.set_ylabel("node" if trace.seed_runs[0].labels else "worker")
-        chart_axes.set_title(
-            "The beginning of the run" if until_s < trace.horizon_s else "The whole run"
-        )
-        notes = [chart.note, _draw_lines(chart_axes, chart, until_s)]
+        part = "The beginning of the run" if until_s < trace.horizon_s else "The whole run"
+        chart_axes.set_title(f"From {from_s:g} to {until_s:g} s" if from_s else part)
+        notes = [chart.note, _draw_lines(chart_axes, chart, from_s, until_s)]
         if len(seed_runs) > 1:
             notes.insert(0, f"Seed {seed_runs[0].seed}, the first of {len(seed_runs)}.")
         if trace.duration_s is not None:
             notes.append(
                 "In the time shares, communication that overlaps computation counts as computation."
             )
-        _draw_shares(
-            figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers
-        )
+        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace))
         traffic = bytes_per_link(trace, message_bytes or 1)
         _draw_links(
             figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes)
         )
-        handles = [*lane_handles(chart.lanes), Patch(color=_IDLE, label="idle")]
+        handles = lane_handles(chart.lanes)
+        if all(lane.color != _IDLE for lane in chart.lanes):
+            handles.append(Patch(color=_IDLE, label="idle"))
         add_legend(figure, handles, columns=6, title=title)
         add_note(figure, " ".join(filter(None, notes)), characters_per_line=185)
     return figure
@@ -342,16 +359,15 @@ def draw_bars(axes: Axes, chart: Chart, from_s: float, until_s: float) -> list[L
     return drawn
 
 
-def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
+def _draw_lines(axes: Axes, chart: Chart, from_s: float, until_s: float) -> str:
     """Draw each message as a line unless there are too many, and return a note about the lines."""
     from matplotlib.collections import LineCollection
 
-    n_started = int(np.searchsorted(chart.lines.start_s, until_s, side="right"))
-    if not n_started:
+    lines = chart.lines.where((chart.lines.start_s <= until_s) & (chart.lines.end_s >= from_s))
+    if not lines.start_s.size:
         return ""
-    if n_started > _MOST_LINES:
+    if lines.start_s.size > _MOST_LINES:
         return "There are too many messages to draw a line for each."
-    lines = chart.lines.where(slice(n_started))
     # The offset leads from the center of a row to that of its communication lane.
     departures = np.column_stack([lines.start_s, lines.sender + 0.26])
     arrivals = np.column_stack([lines.end_s, lines.receiver + 0.26])
@@ -364,7 +380,7 @@ def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
     return "Thin lines connect the sender and the receiver of each message."
 
 
-def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
+def _draw_shares(axes: Axes, busy: Utilization, chart: Chart) -> None:
     """Draw the share of the run that each worker spent computing, communicating and idle."""
     axes.set_title("Share of the whole run")
     if not (busy.idle_share < 1).any():
@@ -372,19 +388,25 @@ def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
         return
     compute_share = busy.compute_s / busy.horizon_s
     communication_share = np.maximum(1 - compute_share - busy.idle_share, 0)
-    # The shape is (3, all workers).
-    shares = np.stack([compute_share, communication_share, busy.idle_share])
-    left_edges = np.cumsum(shares, 0) - shares
-    for share, left, color in zip(
-        shares, left_edges, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True
-    ):
-        axes.barh(
-            np.arange(workers.size), share[workers], height=0.72, left=left[workers], color=color
-        )
+    workers = chart.workers
+    shares = {_COMPUTE: compute_share[workers], _COMMUNICATION: communication_share[workers]}
+    idle_share = busy.idle_share[workers]
+    for lane in chart.lanes:
+        if lane.color in (_DOWN, _DOWNLOAD):
+            total_s = np.bincount(
+                lane.bars.worker, lane.bars.end_s - lane.bars.start_s, workers.size
+            )
+            shares[lane.color] = np.minimum(total_s / busy.horizon_s, idle_share)
+            idle_share = idle_share - shares[lane.color]
+    unused = "idle" if len(shares) == 2 else "down, downloading\nor waiting"
+    left = np.zeros(workers.size)
+    for color, share in (shares | {_IDLE: idle_share}).items():
+        axes.barh(np.arange(workers.size), share, height=0.72, left=left, color=color)
+        left = left + share
     axes.set_xlim(0, 1)
     axes.set_xticks([0, 0.5, 1], ["0", "50 %", "100 %"])
     axes.set_xlabel(
-        f"mean: computing {100 * compute_share.mean():.3g} %,\nidle "
+        f"mean: computing {100 * compute_share.mean():.3g} %,\n{unused} "
         f"{100 * busy.idle_share.mean():.3g} %"
     )
     axes.tick_params(axis="y", labelleft=False, length=0)

@@ -31,7 +31,7 @@ from decentral.plotting.network import draw_networks, drawn_graph
 from decentral.plotting.style import SILVER, colors
 from decentral.results.comparison import Comparison
 from decentral.results.result import Result, plot_options
-from decentral.trace.ops import EXCHANGE, LEAVE, MIX, SEND
+from decentral.trace.ops import EXCHANGE, MIX, SEND
 from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
@@ -221,10 +221,8 @@ def _draw_timelines(
     column[0].tick_params(labelbottom=column[0].get_xlim() != column[1].get_xlim())
 
     handles = lane_handles(lanes)
-    if asynchronous.duration_s is not None:
-        has_outages = any(trace.counts.get(LEAVE.name) for _, trace in timelines)
-        label = "idle or down" if has_outages else "idle"
-        handles.append(Patch(facecolor="white", edgecolor=SILVER, label=label))
+    if asynchronous.duration_s is not None and all(lane.label != "waiting" for lane in lanes):
+        handles.append(Patch(facecolor="white", edgecolor=SILVER, label="idle"))
     legend_axes.set_axis_off()
     legend = legend_axes.legend(
         handles=handles,

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, NamedTuple
 
@@ -37,6 +37,7 @@ from decentral.analysis.statistics import (
     AXES,
     final_metrics,
     judged_metric,
+    mean_interval,
     paired,
     rounds_of_metric,
 )
@@ -419,7 +420,7 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             cell = cell._replace(number=value)
         yield f"{TUNED}{heading}", cell
     yield from _performance_cells(result, is_raw)
-    yield from _run_cells(result)
+    yield from _run_cells(result, is_raw)
 
 
 def _setting_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
@@ -517,26 +518,55 @@ def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell
         return
     name = "samples_per_s" if performance.tokens_per_s is None else "tokens_per_s"
     rate = getattr(performance, name)
-    yield name, Cell(PERFORMANCE[name], rate if is_raw else format_number(rate, ""), number=rate)
+    spread = _relative_half_width(result)
+    text = _with_interval(rate, spread, lambda value: format_number(value, ""))
+    yield name, Cell(PERFORMANCE[name], rate if is_raw else text, number=rate)
+    yield from _half_width_cells(name, rate, spread if is_raw else None)
     yield "evidence", Cell(PERFORMANCE["evidence"], result.info["cost"].get("evidence"))
     for key, column in DEVICE_DETAILS.items():
         yield key, Cell(column, result.info["cost"][key], on_request=key != "memory_bytes")
+    text = _with_interval(100 * performance.mfu, spread, "{:.3g}".format) + "%"
     yield (
         "mfu",
-        Cell(
-            PERFORMANCE["mfu"],
-            performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%",
-            number=performance.mfu,
-        ),
+        Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else text, number=performance.mfu),
     )
+    yield from _half_width_cells("mfu", performance.mfu, spread if is_raw else None)
 
 
-def _run_cells(result: Result) -> Iterator[tuple[str, Cell]]:
+def _relative_half_width(result: Result) -> float | None:
+    """Return the half-width of the seeds' gradients per second over their mean, if it is known.
+
+    Tokens/s, MFU and goodput are proportional to that rate.
+    """
+    gradients, time_s = (result.metrics[key][:, -1] for key in ("gradients", "time_s"))
+    if len(gradients) < 2 or not (gradients.any() and time_s.all()):
+        return None
+    mean, half_width = mean_interval(gradients / time_s)
+    return float(half_width / mean) if np.isfinite(half_width) else None
+
+
+def _with_interval(mean: float, spread: float | None, as_text: Callable[[float], str]) -> str:
+    """Format a mean of three digits, with its interval unless that lies below the last digit."""
+    last_digit = 10.0 ** (np.floor(np.log10(mean or 1.0)) - 2)
+    half_width = round(mean * (spread or 0.0) / last_digit) * last_digit
+    return f"{as_text(mean)} ± {as_text(half_width)}" if half_width else as_text(mean)
+
+
+def _half_width_cells(key: str, mean: float, spread: float | None) -> Iterator[tuple[str, Cell]]:
+    if spread is not None:
+        yield f"{key}_half_width", Cell(Column(f"{key}_half_width"), mean * spread)
+
+
+def _run_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     """Yield the cells that say how the result was computed."""
     place = result.place
     yield "protocol", Cell(Column("protocol"), result.info.get("protocol"))
-    others: dict[str, Any] = {"goodput": result.info["goodput"]} if "goodput" in result.info else {}
-    others |= {
+    if (goodput := result.info.get("goodput")) is not None:
+        spread = _relative_half_width(result)
+        interval = {"mean": goodput, "half_width": spread and goodput * spread}
+        yield "goodput", Cell(column_of("goodput"), goodput if is_raw else interval)
+        yield from _half_width_cells("goodput", goodput, spread if is_raw else None)
+    others: dict[str, Any] = {
         "seeds": len(result.seeds),
         "paired": "-",  # This is filled in once all rows are known.
         "steps": None if place is None else place.step_size_origin,

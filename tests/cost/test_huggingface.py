@@ -2,6 +2,7 @@
 name of its layers.
 """
 
+import itertools
 import json
 
 import pytest
@@ -128,9 +129,7 @@ def test_parameters_and_windows_are_those_of_transformers():
             count = transformers.AutoModelForCausalLM.from_config(theirs).num_parameters()
         for written in (given, json.loads(theirs.to_json_string())):
             model = cost.model_from(written)
-            # OLMo's has no weights.
-            final_norm = model.hidden if given["model_type"] == "olmo" else 0
-            assert model.parameters - final_norm == pytest.approx(count, rel=1e-9), written
+            assert model.parameters == pytest.approx(count, rel=1e-9), written
             if types := getattr(theirs, "layer_types", None):
                 windowed = model.windowed * model.layers if model.window else 0
                 assert windowed == pytest.approx(types.count("sliding_attention")), written
@@ -227,3 +226,34 @@ def test_an_unreadable_file_is_rejected(tmp_path, content):
         (tmp_path / "config.json").write_bytes(content)
     with raises_invalid("model.name"):
         cost.model_from(tmp_path)
+
+
+NESTED = {
+    "gemma3": "gemma3_text",
+    "mistral3": "mistral",
+    "llava": "llama",
+    "qwen2_5_vl": "qwen2_5_vl_text",
+    "qwen3_vl": "qwen3_vl_text",
+    "qwen3_vl_moe": "qwen3_vl_moe_text",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", NESTED)
+def test_a_nested_decoder_has_the_parameters_of_transformers(kind):
+    torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
+    choices = [{}, {"tie_word_embeddings": False}, {"tie_word_embeddings": True}]
+    for outer, inner in itertools.product(choices, choices[1:]):
+        text = {"model_type": NESTED[kind], "num_hidden_layers": 2, **inner}
+        theirs = transformers.AutoConfig.for_model(kind, text_config=dict(text), **outer)
+        with torch.device("meta"):
+            decoder = transformers.AutoModel.from_config(theirs.text_config)
+        head = 0 if theirs.tie_word_embeddings else decoder.get_input_embeddings().weight.numel()
+        model = cost.model_from({"model_type": kind, "text_config": text, **outer})
+        assert model.parameters == pytest.approx(decoder.num_parameters() + head, rel=1e-9)
+
+
+@pytest.mark.parametrize(("kind", "count"), [("olmo", 6_888_095_744), ("bitnet", 2_741_155_840)])
+def test_norms_without_weights_and_inner_norms_are_counted(kind, count):
+    assert cost.model_from({"model_type": kind}).parameters == pytest.approx(count, rel=1e-10)

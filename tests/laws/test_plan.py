@@ -1,6 +1,7 @@
 """More hardware never lengthens a plan, and a plan is as good as the choices of a user."""
 
 import math
+import shlex
 
 import networkx as nx
 import numpy as np
@@ -245,3 +246,26 @@ def test_the_price_of_a_tie_includes_the_traffic():
 
     assert idle_sites(0.0) == ["c", "d"]
     assert idle_sites(0.01) == ["a", "b"]
+
+
+def assert_that_cost_repeats_the_plan(cluster: dict, method: str) -> None:
+    name = "all_reduce" if method == "sgd" else method
+    plan = cost.plan({"cluster": cluster}, algorithms=[name])
+    row = plan.data()["algorithms"][name]
+    words = shlex.split(plan.table(why=True).rpartition("--set")[2])
+    assert [word.partition("=")[0] for word in words] == list(row["settings"])
+    report = cost.compare_methods({"cluster": cluster}, algorithms=[name], overrides=words)
+    repeated = report.data()["algorithms"][name]
+    assert repeated["tokens_per_s"] == pytest.approx(row["tokens_per_s"], rel=0.01)
+    assert [repeated[key] for key in ("workers", "devices", "layout")] == [
+        row[key] for key in ("workers", "devices", "layout")
+    ]
+
+
+@pytest.mark.law(PLANNED | {"gpipe"}, count=4)
+def test_cost_repeats_each_row_of_a_plan(draw):
+    settings = draw.choice("batch", [{}, {}, {"batch": 48}, {"global_batch": 960}])
+    assert_that_cost_repeats_the_plan(draw_sites(draw, 4, **settings), draw.method)
+    count, rate = draw.choice("nodes", [3, 5, 7]), draw.choice("rate", [5, 100])
+    speeds = draw.choice("speeds", [{}, {"speeds": [1, 0.2, 1, 1, 1, 1, 1][:count]}])
+    assert_that_cost_repeats_the_plan(nodes(count, "7b", rate, **speeds), draw.method)

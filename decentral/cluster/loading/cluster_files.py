@@ -57,6 +57,7 @@ from decentral.cluster.loading.inheritance import (
     with_bases,
 )
 from decentral.cluster.loading.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATENCY_S
+from decentral.cluster.loading.single_links import with_single_links
 from decentral.cluster.loading.sites import (
     edge_indices,
     reject_ambiguous_matrices,
@@ -182,6 +183,7 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
     named = {key: tables["graph"].pop(key) for key in subtable(sections[0], "latency", "bandwidth")}
     # These keys are about the nodes and edges even of a graph that has no attributes.
     needs_sites = not {"links.line_bytes_per_s", "graph.workers"}.isdisjoint(settings.user_keys)
+    needs_sites |= any(key.startswith("links.between.") for key in settings.user_keys)
     needs_sites |= isinstance(tables.get("server_site"), str)
     attributes = []
     for position, graph in enumerate(settings.graphs):
@@ -201,6 +203,7 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
 def described_by(settings: MergedSettings) -> ClusterSpec:
     """Convert a cluster's graphs to tables, and validate and resolve all its tables."""
     tables, graphs = _with_graphs(settings)
+    between = _pop_single_links(tables)
     check_choice("cluster.kind", tables.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
     tables = _check_tables(tables, problems)
@@ -218,6 +221,12 @@ def described_by(settings: MergedSettings) -> ClusterSpec:
         raise InvalidInputs(settings.label, dict.fromkeys(problems))
     for graph in graphs:
         graph.check_links(spec.base.links)
+    if between is not None:
+        names = [site.name for site in spec.sites]
+        changed, messages = with_single_links(spec.base.links, names, between)
+        warnings = (*spec.base.warnings, *messages)
+        base = dataclasses.replace(spec.base, links=changed, warnings=warnings)
+        spec = dataclasses.replace(spec, base=base)
     if not (spec.job.calibration and spec.derives_times):
         return spec
     measured = (
@@ -227,6 +236,17 @@ def described_by(settings: MergedSettings) -> ClusterSpec:
     )
     measured_step = spec.measured_step(measured if measured.has_hardware else spec)
     return dataclasses.replace(spec, job=dataclasses.replace(spec.job, measured_step=measured_step))
+
+
+def _pop_single_links(tables: Table) -> Any:
+    """Remove and return ``links.between``, which applies once the other links are known."""
+    links = tables.get("links")
+    if not isinstance(links, dict) or "between" not in links:
+        return None
+    has_sites = tables.get("sites") or "sites" in tables.get("graph", {})
+    if has_sites and "node_size" not in links and links.get("kind", "uniform") == "uniform":
+        links["kind"] = "sites"  # Uniform links have no table that could be changed.
+    return links.pop("between")
 
 
 def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
@@ -453,7 +473,7 @@ def _links(
     link_class = LINKS.get(table["kind"], TableLinks)
     # Report and drop the keys that the class does not take. The format also allows
     # distances, as "km".
-    valid_settings = _known_keys("links", table, link_class, problems, "km")
+    valid_settings = _known_keys("links", table, link_class, problems, "km", "between")
     links = links_from(valid_settings)
     hardware = default_site.hardware
     if (

@@ -1,0 +1,82 @@
+"""The times in which the workers of a trace were down, downloaded a state, or waited."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.analysis.activity import Activity, Intervals, intervals_of, joined
+from decentral.analysis.events import events_of, spans_s, where
+from decentral.trace.ops import FETCH, JOIN, LEAVE
+from decentral.trace.trace import Trace
+
+_ROUNDING_S = 1e-8
+
+
+class Outages(NamedTuple):
+    """The intervals in which workers neither computed nor sent the algorithm's messages.
+
+    Attributes:
+        down: From a crash until the worker begins its last download, or takes part again.
+        downloading: The completed downloads of a state after an outage.
+        waiting: The time in which a worker is up, but has nothing to do.
+    """
+
+    down: Intervals
+    downloading: Intervals
+    waiting: Intervals
+
+
+def outages(trace: Trace, done: Activity) -> Outages | None:
+    """Return the outages of a trace with one seed, or None if it shows none."""
+    if LEAVE not in trace.ops and FETCH not in trace.ops:
+        return None
+    start_s, end_s = spans_s(trace)
+    fetches = events_of(trace, FETCH)
+    downloading = intervals_of(
+        trace.operands[fetches, 0], start_s[fetches], end_s[fetches], fetches
+    )
+    if LEAVE in trace.ops:
+        down = _gaps(trace, _memberships(trace), downloading)
+    else:
+        # An all-reduce records no crashes, but a worker that is up takes part in each of its steps.
+        gaps = _gaps(trace, done.compute, done.communication, downloading)
+        steps_s = trace.actual_time_s[where(trace, lambda op: op.is_reduction)]
+        missed = np.searchsorted(steps_s, gaps.end_s, "right") - np.searchsorted(
+            steps_s, gaps.start_s + _ROUNDING_S
+        )
+        down = gaps.where(missed > 0)
+    if not (down.worker.size or fetches.size):
+        return None
+    return Outages(
+        down, downloading, _gaps(trace, done.compute, done.communication, down, downloading)
+    )
+
+
+def _memberships(trace: Trace) -> Intervals:
+    """Return the intervals in which the workers took part in the run."""
+    since_s = dict.fromkeys(range(trace.n_workers), 0.0)
+    rows = []
+    is_join = where(trace, lambda op: op.name == JOIN.name)
+    for event in np.union1d(events_of(trace, LEAVE), np.flatnonzero(is_join)).tolist():
+        worker, time_s = int(trace.operands[event, 0]), float(trace.actual_time_s[event])
+        if is_join[event]:
+            since_s.setdefault(worker, time_s)
+        elif worker in since_s:
+            rows.append((worker, since_s.pop(worker), time_s))
+    rows += [(worker, time_s, trace.horizon_s) for worker, time_s in since_s.items()]
+    return intervals_of(*np.transpose(rows), event=-1)
+
+
+def _gaps(trace: Trace, *parts: Intervals) -> Intervals:
+    """Return the times of each worker that none of some intervals cover."""
+    workers = np.arange(trace.n_workers)
+    ends = [intervals_of(workers, time_s, time_s, -1) for time_s in (0.0, trace.horizon_s)]
+    covered = joined([*parts, *ends])
+    covered = covered.where(np.lexsort((covered.start_s, covered.worker)))
+    groups = np.split(covered.end_s, np.flatnonzero(np.diff(covered.worker)) + 1)
+    reach_s = np.concatenate([np.maximum.accumulate(end_s) for end_s in groups])[:-1]
+    next_start_s = np.minimum(covered.start_s[1:], trace.horizon_s)
+    is_gap = (np.diff(covered.worker) == 0) & (next_start_s > reach_s + _ROUNDING_S)
+    return joined([intervals_of(covered.worker[1:], reach_s, next_start_s, -1).where(is_gap)])
