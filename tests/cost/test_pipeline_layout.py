@@ -11,6 +11,9 @@ import decentral as dc
 from decentral import cost
 from tests.helpers.errors import mentions, raises_invalid
 
+# Many of these pipelines have free links, so that only their computation sets the time.
+pytestmark = pytest.mark.filterwarnings("ignore:cluster.links has no bandwidth")
+
 H100 = {"device": "H100-SXM5"}
 NODE = {"hardware": H100, "model": "1b", "workers": 4, "batch": 2}
 LARGE_VOCABULARY = {"layers": 36, "hidden": 2560, "heads": 20, "ffn": 9728, "gated": True}

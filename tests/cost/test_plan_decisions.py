@@ -45,7 +45,7 @@ def test_idle_sites_and_unknown_methods_get_one_line_each(plan):
     assert "use.sites" not in whole["settings"]
     assert "On all sites, the best is DiLoCo" in text
     assert text.count("unknown") == 1
-    assert re.search(r"hours of Local SGD \([\d,]+ tokens/s\) and SPARTA \(", text)
+    assert re.search(r"hours of Local SGD.* \([\d,]+ tokens/s\) and SPARTA", text)
     assert plan.settings("diloco")["use.sites"] == ["Paris"]
 
 

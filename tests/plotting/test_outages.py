@@ -18,7 +18,7 @@ PROBLEM = decentral.problem.quadratic(n=3, d=250)
 
 @pytest.mark.parametrize("method", [decentral.DiLoCo(0.01, local_steps=4), decentral.SGD(0.01)])
 def test_a_chart_tells_a_crash_a_download_and_waiting_apart(method, tmp_path):
-    cluster = {"links": {"nic_bytes_per_s": 1e3}, "faults": {"down": [[1, 10.0, 30.0]]}}
+    cluster = {"compute": 0.5, "links": {"nic_bytes_per_s": 1e3}, "faults": {"down": [[1, 10, 30]]}}
     result = decentral.simulate(PROBLEM, "complete", method, cluster=cluster, stop=60.0)
     bars = {lane.label: lane.bars for lane in chart_of(result.trace).lanes}
     down, download = bars["down"], bars["downloading the state"]
