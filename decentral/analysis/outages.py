@@ -40,18 +40,34 @@ def outages(trace: Trace, done: Activity) -> Outages | None:
     if LEAVE in trace.ops:
         down = _gaps(trace, _memberships(trace), downloading)
     else:
-        # An all-reduce records no crashes, but a worker that is up takes part in each of its steps.
+        # An all-reduce records no crashes, but a worker that is up computes in each of its steps.
         gaps = _gaps(trace, done.compute, done.communication, downloading)
-        steps_s = trace.actual_time_s[where(trace, lambda op: op.is_reduction)]
-        missed = np.searchsorted(steps_s, gaps.end_s, "right") - np.searchsorted(
-            steps_s, gaps.start_s + _ROUNDING_S
-        )
-        down = gaps.where(missed > 0)
+        steps_s = np.append(0.0, trace.actual_time_s[where(trace, lambda op: op.is_reduction)])
+        first = np.searchsorted(steps_s, gaps.start_s - _ROUNDING_S)
+        has_whole_step = np.searchsorted(steps_s, gaps.end_s + _ROUNDING_S) - first > 1
+        starts = set(zip(downloading.worker.tolist(), downloading.start_s.tolist(), strict=True))
+        ends = zip(gaps.worker.tolist(), gaps.end_s.tolist(), strict=True)
+        down = gaps.where(has_whole_step | np.array([end in starts for end in ends], bool))
     if not (down.worker.size or fetches.size):
         return None
     return Outages(
         down, downloading, _gaps(trace, done.compute, done.communication, down, downloading)
     )
+
+
+def after_downloads(trace: Trace, done: Activity) -> Activity:
+    """Move the gradients of an all-reduce, whose starts are only inferred, behind any download."""
+    if LEAVE in trace.ops or FETCH not in trace.ops:
+        return done
+    compute = done.compute
+    shift_s = np.zeros(len(compute.worker))
+    start_s, end_s = spans_s(trace)
+    for fetch in events_of(trace, FETCH).tolist():
+        overlaps = (compute.start_s < end_s[fetch]) & (compute.end_s > start_s[fetch] + _ROUNDING_S)
+        overlaps &= compute.worker == trace.operands[fetch, 0]
+        shift_s[overlaps] = end_s[fetch] - compute.start_s[overlaps]
+    moved = compute._replace(start_s=compute.start_s + shift_s, end_s=compute.end_s + shift_s)
+    return done._replace(compute=moved)
 
 
 def _memberships(trace: Trace) -> Intervals:

@@ -82,7 +82,7 @@ class Plan:
         plans: dict[str, Plan] = {"As it is" if self.alternative else "": self}
         if self.alternative:
             plans[f"With {joined(list(map(_in_words, self.against)))}"] = self.alternative
-        if not self._ranked:
+        if not any(each._ranked for each in plans.values()):
             raise Conflict("--plot", "No method has known hours, so there is nothing to draw.")
         has_price = all(
             "price" in each.forecasts[name].money
@@ -93,7 +93,8 @@ class Plan:
             heading: [each._option(name, has_price=has_price) for name in each._ranked]
             for heading, each in plans.items()
         }
-        return plan_figure(self.report.title(), panels, has_price=has_price)
+        described = next(each for each in plans.values() if each._ranked)
+        return plan_figure(described.report.title(), panels, has_price=has_price)
 
     def _option(self, name: str, *, has_price: bool) -> Option:
         forecast = self.forecasts[name]
@@ -176,14 +177,7 @@ class Plan:
             notes += [
                 f"{label(name)}: {note}" for name in self.forecasts for note in self._notes_on(name)
             ]
-        if unknown := [name for name in self.forecasts if name not in self._ranked]:
-            prices = [self.forecasts[name].price for name in unknown]
-            rate = f"{step_of(prices[0]).unit}/s"
-            listed = joined([f"{price.label} ({row_of(price)[rate]} {rate})" for price in prices])
-            notes.append(
-                f"The hours of {listed} are unknown, because no published runs cover these "
-                "settings. Pass a token factor of your own with --factor."
-            )
+        notes += self._unknown_notes()
         notes.append(
             f"Differences below {tie_ratio() - 1:.0%} are not significant. See also --why."
         )
@@ -198,6 +192,18 @@ class Plan:
         # These lines are not wrapped, so that they can be copied.
         start = {"latex": "% ", "markdown": "    "}.get(format, "")
         return TableText(text + "".join(f"{start}{line}".rstrip() + "\n" for line in lines))
+
+    def _unknown_notes(self) -> list[str]:
+        """Give the throughput of the methods that have no token factor, in one note."""
+        prices = [each.price for each in self.forecasts.values() if each.factor is None]
+        if not prices:
+            return []
+        rate = f"{step_of(prices[0]).unit}/s"
+        listed = joined([f"{price.label} ({row_of(price)[rate]} {rate})" for price in prices])
+        return [
+            f"The hours of {listed} are unknown, because no published runs cover these settings. "
+            "Pass a token factor of your own with --factor."
+        ]
 
     def _rows(self, *, why: bool) -> dict[str, dict[str, str]]:
         """Return the rows of the methods with known hours, and empty ones for those that fail."""
@@ -218,9 +224,11 @@ class Plan:
                 for what, ends in self._changes(name).items()
             }
         # A note may list the same methods in another order.
-        known = [sorted(note) for note in (*self.report.notes(), *self._on_all_sites_notes())]
-        notes = [*after._on_all_sites_notes(), *after.report.notes()]
-        notes = [note for note in notes if sorted(note) not in known]
+        before, notes = (
+            [*each._on_all_sites_notes(), *each.report.notes(), *each._unknown_notes()]
+            for each in (self, after)
+        )
+        notes = [note for note in notes if _sorted_words(note) not in map(_sorted_words, before)]
         return Section(f"With {' '.join(self.against)}:", rows, {}, notes=notes)
 
     def _on_all_sites_notes(self) -> list[str]:
@@ -242,7 +250,7 @@ class Plan:
         price = self.forecasts[name].price
         workers = f"{price.workers:,} workers" if price.workers > 1 else "one worker"
         overrides = shlex.join(as_overrides(self.settings(name)))
-        return f"{price.label}, {workers}: --set {overrides}"
+        return f"{price.label}, {workers}: --algorithms {shlex.quote(name)} --set {overrides}"
 
     def __repr__(self) -> str:
         return self.table()
@@ -322,6 +330,10 @@ class Plan:
                 "Measure its tokens over those of all-reduce with decentral compare, at this batch "
                 f"and these exchanges per update, and pass the ratio as --factor {name}=X."
             )
+
+
+def _sorted_words(note: str) -> list[str]:
+    return sorted(re.findall(r"\d[\d.,]*\d|\w+", note))
 
 
 def _in_words(override: str) -> str:

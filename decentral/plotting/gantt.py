@@ -24,7 +24,7 @@ from decentral.analysis.activity import (
     utilization,
 )
 from decentral.analysis.events import where
-from decentral.analysis.outages import outages
+from decentral.analysis.outages import after_downloads, outages
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.analysis.staleness import Staleness, staleness
 from decentral.analysis.traffic import Traffic, bytes_per_link
@@ -105,7 +105,7 @@ def chart_of(trace: Trace, most: int = _MOST_WORKERS, like: Chart | None = None)
 
     If another chart is given as ``like``, the new chart shows the same workers.
     """
-    intervals = activity(trace)
+    intervals = after_downloads(trace, activity(trace))
     if like is None:
         workers, note = _shown_workers(trace.gradients_of_workers, most)
     else:

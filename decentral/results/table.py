@@ -177,6 +177,8 @@ def table(
     names = {key: names[alias] for alias, key in ALIASES.items() if alias in names} | names
     if columns is not None:
         shown_keys = [key_of_column_name[column] for column in columns]
+        paired = (part for key in shown_keys for part in (key, f"{key}_half_width"))
+        shown_keys = [key for key in dict.fromkeys(paired) if key in key_of_column_name]
     elif is_raw:
         shown_keys = list(
             dict.fromkeys(

@@ -75,7 +75,7 @@ def test_a_method_comes_last_until_its_tokens_are_measured():
     cluster = on_network(nearby_sites()) | {"batch": 64}
     plan = plan_of(cluster, "gossip", "all_reduce")
     assert list(plan.forecasts) == ["all_reduce", "gossip"]
-    assert re.search(r"\nGossip +unknown", plan.table())
+    assert re.search(r"\n- The hours of Gossip \([\d,]+ tokens/s\) are unknown", plan.table())
     measured = plan_of(cluster, "all_reduce", "gossip", factors={"gossip": 0.5})
     assert list(measured.forecasts) == ["gossip", "all_reduce"]
 

@@ -136,3 +136,26 @@ def test_an_unclear_change_of_a_link_is_rejected(between, phrase):
 def test_a_link_that_is_faster_than_its_nics_gets_a_warning():
     links = {"nic_bytes_per_s": 1e6, "between": {"Paris": {"Lyon": "1 Gb/s"}}}
     assert mentions(load_cluster(chain(latency_s=0.008), links=links).warnings, "NIC")
+
+
+@pytest.mark.slow
+def test_the_other_sites_forward_messages_by_default():
+    cluster = {"file": chain(latency_s=0.008, bandwidth_bytes_per_s=1e9), "model": "125m"}
+    spec = {"cluster": cluster | {"hardware": H100}, "use": {"sites": ["Paris", "Nice"]}}
+    price = cost.compare_methods(spec, algorithms=["all_reduce"]).prices["all_reduce"]
+    assert price.environment.cluster.links.sites == ("Paris", "Lyon", "Nice")
+    assert price.workers == 2
+
+
+@pytest.mark.slow
+def test_a_link_that_keeps_its_value_buys_nothing():
+    same = ["cluster.links.between.Paris.Lyon=50 Mb/s"]
+    plan = cost.plan({"cluster": CLUSTER}, algorithms=["diloco"], against=same)
+    before, after = (each["diloco"] for each in map(plan.data().get, ("algorithms", "against")))
+    assert after["highest_change_in_hours"] == 0
+    assert after["on_all_sites"]["most_hours"] == pytest.approx(
+        before["on_all_sites"]["most_hours"]
+    )
+    shared = CLUSTER | {"sites": {name: H100 | {"workers": 2} for name in ("Paris", "Lyon")}}
+    with raises_invalid("cluster.links.between", "links.kind"):
+        cost.compare_methods({"cluster": shared}, overrides=same)

@@ -77,6 +77,16 @@ def test_a_low_rank_message_has_its_size_on_the_model_s_tensors():
     costs = costs_of(decentral.DiLoCo(0.1, compressor=RankOne()), cluster, workers=2)
     matrices = 3 * (4 * (64 + 64) + 3 * (64 + 96)) + 2 * (500 + 64)
     assert costs.message_bytes == 2 * (matrices + 7 * 64)
+    cluster["model"] |= {"moe": {"experts": 5, "top_k": 2, "ffn": 96}}
+    costs = costs_of(decentral.DiLoCo(0.1, compressor=RankOne()), cluster, workers=2)
+    further_experts_and_routers = 3 * (4 * 3 * (64 + 96) + 64 + 5)
+    assert costs.message_bytes == 2 * (matrices + further_experts_and_routers + 7 * 64)
+
+
+def test_a_tensor_may_be_too_large_for_its_indices():
+    method = {"kind": "diloco", "compressor": {"kind": "top_k", "fraction": 0.01}}
+    costs = costs_of(method, {"model": "bloom_176b", "links": LINKS}, workers=2)
+    assert costs.message_bytes == pytest.approx(0.01 * (2 + 4) * 176e9, rel=0.01)
 
 
 @pytest.mark.slow
@@ -109,3 +119,17 @@ def test_an_outage_stays_with_the_devices_of_its_node(workers, owners):
     assert faults.partitions == ((700.0, 800.0, workers // 2),)
     with raises_invalid("cluster.faults.down", got=9):
         faults_of(down=[[9, 0.0, 600.0]])
+
+
+@pytest.mark.slow
+def test_partitions_outage_files_and_a_single_node_keep_their_devices(tmp_path):
+    def faults_of(use, **faults):
+        spec = {"cluster": NODES | {"model": "1b", "faults": faults}, "use": use}
+        report = cost.compare_methods(spec, algorithms=["diloco"])
+        return report.prices["diloco"].environment.cluster.faults
+
+    assert faults_of({"workers": 2}, partitions=[[0.0, 60.0, 1]]).down == ((0, 0.0, 60.0),)
+    (tmp_path / "outages.csv").write_text("node,from_s,until_s\n3,0,60\n")
+    assert faults_of({"workers": 2}, trace=str(tmp_path / "outages.csv")).down == ((1, 0.0, 60.0),)
+    down = faults_of({"nodes": 1, "workers": 2}, down=[[0, 10.0, 60.0], [3, 0.0, 9.0]]).down
+    assert set(down) == {(0, 10.0, 60.0), (1, 10.0, 60.0)}

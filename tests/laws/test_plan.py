@@ -252,7 +252,7 @@ def assert_that_cost_repeats_the_plan(cluster: dict, method: str) -> None:
     name = "all_reduce" if method == "sgd" else method
     plan = cost.plan({"cluster": cluster}, algorithms=[name])
     row = plan.data()["algorithms"][name]
-    words = shlex.split(plan.table(why=True).rpartition("--set")[2])
+    words = shlex.split(plan.table(why=True).rpartition(f"--algorithms {name} --set")[2])
     assert [word.partition("=")[0] for word in words] == list(row["settings"])
     report = cost.compare_methods({"cluster": cluster}, algorithms=[name], overrides=words)
     repeated = report.data()["algorithms"][name]

@@ -31,6 +31,8 @@ def test_a_chart_tells_a_crash_a_download_and_waiting_apart(method, tmp_path):
     middle_s = download.end_s[0] - 1e-3
     is_waiting = (waiting.start_s < middle_s) & (middle_s < waiting.end_s)
     assert waiting.worker[is_waiting].tolist() == [0, 2]
+    computing = bars["computing"].where(bars["computing"].worker == 1)
+    assert not ((computing.end_s > down.start_s + 1e-6) & (computing.start_s < middle_s)).any()
     assert 1 not in waiting.worker[(waiting.start_s < 20) & (waiting.end_s > 20)]
     assert gantt_figure(result, from_s=25.0, until_s=45.0).axes[0].get_xlim() == (25, 45)
     with raises_invalid("from_s", 60):
@@ -40,6 +42,16 @@ def test_a_chart_tells_a_crash_a_download_and_waiting_apart(method, tmp_path):
     assert main(arguments) == 2
     assert main([*arguments, "--gantt", str(tmp_path / "chart.svg")]) == 0
     assert "From 25 to 45 s" in (tmp_path / "chart.svg").read_text()
+
+
+@pytest.mark.parametrize("until_s", [11.5, 30.0])
+def test_a_straggler_is_not_down(until_s):
+    cluster = {"speeds": [1, 1, 0.2], "links": {"nic_bytes_per_s": 4e3}}
+    cluster["faults"] = {"down": [[1, 10.0, until_s]]}
+    method = decentral.SGD(0.01), decentral.AllReduce(first=2)
+    result = decentral.simulate(PROBLEM, "complete", *method, cluster=cluster, stop=40.0)
+    (down,) = (lane.bars for lane in chart_of(result.trace).lanes if lane.label == "down")
+    assert down.worker.tolist() == [1]
 
 
 def test_throughput_and_goodput_have_the_interval_of_the_seeds():
@@ -52,3 +64,4 @@ def test_throughput_and_goodput_have_the_interval_of_the_seeds():
     for key in ("tokens_per_s", "mfu", "goodput"):
         np.testing.assert_allclose(row[f"{key}_half_width"] / row[key], half_width / mean)
         assert "±" in runs.table([key]).splitlines()[2]
+        assert f"{key}_half_width" in runs.table([key], format="csv")

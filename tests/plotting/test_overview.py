@@ -72,7 +72,7 @@ def test_runs_in_ideal_time_keep_the_consensus_distance():
 def test_the_legend_does_not_call_a_crashed_worker_idle():
     cluster = decentral.Cluster(links={"latency_s": 0.2}, faults={"down": [[0, 2.0, 8.0]]})
     (upper, _), _ = overview(GOSSIP, ALL_REDUCE, cluster=cluster)
-    assert "idle or down" in {text.get_text() for text in upper.figure.findobj(Text)}
+    assert "down" in {text.get_text() for text in upper.figure.findobj(Text)}
 
 
 def test_a_damaged_trace_leaves_the_curves(tmp_path):

@@ -42,7 +42,7 @@ from decentral.cluster.faults import Faults
 from decentral.cluster.hardware import hardware_from
 from decentral.cluster.job import Failures, Job
 from decentral.cluster.limits import MOST_WORKERS
-from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks
+from decentral.cluster.links import LINKS, LinkModel, Links, NodeLinks, TableLinks
 from decentral.cluster.loading.graph import GraphSpec
 from decentral.cluster.loading.graph_attributes import GraphAttributes
 from decentral.cluster.loading.graph_files import origin_of
@@ -95,6 +95,7 @@ Source = str | os.PathLike | Mapping[str, Any] | nx.Graph
 _SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
 _SERVER = ("server_site", "server_nic_bytes_per_s")
 _GRAPH = ("kind", "n", "sites", "coordinates", "edges", "directed", "workers")
+_WITHIN_SITE = {"latency_s": "same_latency_s", "bandwidth_bytes_per_s": "same_bytes_per_s"}
 _OF_SITE = ("workers", "speed", "optical_units")
 _UNITS_OF_BARE_PATH: dict[str, Table] = {
     "latency_s": {"unit": omitted("s"), "round_trip": omitted(0)},
@@ -203,7 +204,8 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
 def described_by(settings: MergedSettings) -> ClusterSpec:
     """Convert a cluster's graphs to tables, and validate and resolve all its tables."""
     tables, graphs = _with_graphs(settings)
-    between = _pop_single_links(tables)
+    links = tables.get("links")
+    between = links.pop("between", None) if isinstance(links, dict) else None
     check_choice("cluster.kind", tables.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
     tables = _check_tables(tables, problems)
@@ -221,6 +223,8 @@ def described_by(settings: MergedSettings) -> ClusterSpec:
         raise InvalidInputs(settings.label, dict.fromkeys(problems))
     for graph in graphs:
         graph.check_links(spec.base.links)
+    if between is not None and spec.sites and type(spec.base.links) is Links:
+        return described_by(_with_table_of_sites(spec))
     if between is not None:
         names = [site.name for site in spec.sites]
         changed, messages = with_single_links(spec.base.links, names, between)
@@ -238,15 +242,20 @@ def described_by(settings: MergedSettings) -> ClusterSpec:
     return dataclasses.replace(spec, job=dataclasses.replace(spec.job, measured_step=measured_step))
 
 
-def _pop_single_links(tables: Table) -> Any:
-    """Remove and return ``links.between``, which applies once the other links are known."""
-    links = tables.get("links")
-    if not isinstance(links, dict) or "between" not in links:
-        return None
-    has_sites = tables.get("sites") or "sites" in tables.get("graph", {})
-    if has_sites and "node_size" not in links and links.get("kind", "uniform") == "uniform":
-        links["kind"] = "sites"  # Uniform links have no table that could be changed.
-    return links.pop("between")
+def _with_table_of_sites(spec: ClusterSpec) -> MergedSettings:
+    """Return the settings of uniform links as a table of sites, in which one link can differ."""
+    if len(spec.placement) > len(set(spec.placement)):
+        message = (
+            "These links are the same between all workers, also within a site. To describe links "
+            'between sites, set cluster.links.kind = "sites" for both sides of a comparison.'
+        )
+        raise Conflict("cluster.links.between", message)
+    tables = spec.settings.tables
+    links = tables["links"] | {"kind": "sites"}
+    for key, within_site in _WITHIN_SITE.items():
+        if key in links:
+            links[within_site] = links[key]
+    return spec.settings._replace(tables=tables | {"links": links})
 
 
 def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
