@@ -62,10 +62,15 @@ def after_downloads(trace: Trace, done: Activity) -> Activity:
     compute = done.compute
     shift_s = np.zeros(len(compute.worker))
     start_s, end_s = spans_s(trace)
+    order = np.lexsort((compute.start_s, compute.worker))
+    first_of_worker = np.searchsorted(compute.worker[order], np.arange(trace.n_workers + 1))
+    starts_s = compute.start_s[order]
     for fetch in events_of(trace, FETCH).tolist():
-        overlaps = (compute.start_s < end_s[fetch]) & (compute.end_s > start_s[fetch] + _ROUNDING_S)
-        overlaps &= compute.worker == trace.operands[fetch, 0]
-        shift_s[overlaps] = end_s[fetch] - compute.start_s[overlaps]
+        worker = trace.operands[fetch, 0]
+        first, last = first_of_worker[worker : worker + 2]
+        bounds_s = start_s[fetch] - _ROUNDING_S, end_s[fetch] - _ROUNDING_S
+        early = order[slice(*first + np.searchsorted(starts_s[first:last], bounds_s))]
+        shift_s[early] = end_s[fetch] - compute.start_s[early]
     moved = compute._replace(start_s=compute.start_s + shift_s, end_s=compute.end_s + shift_s)
     return done._replace(compute=moved)
 

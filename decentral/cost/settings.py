@@ -57,13 +57,16 @@ def as_overrides(settings: dict[str, Any]) -> list[str]:
 
 def _shared_layout(row: MethodPrice) -> dict[str, Any]:
     """Return the fields of the layout that all workers share. The others are searched again."""
-    layouts = [estimate.layout for estimate in step_of(row).estimates]
+    step = step_of(row)
+    layouts = [estimate.layout for estimate in step.estimates]
     shared = {}
     for key in (*_DEGREES, "micro_batch", "sharding", "recompute"):
         values = {np.asarray(getattr(layout, key)).item() for layout in layouts}
         if len(values) == 1:
             (value,) = values
             shared[key] = value if isinstance(value, str) else int(value)
+    if not np.allclose([layout.global_batch for layout in layouts], step.counts * step.batch):
+        shared.pop("dp", None)  # Stating it would forbid the padding of the batch.
     # The degrees multiply to the devices, and sharding = "none" would also forbid that of the
     # optimizer across workers.
     return {

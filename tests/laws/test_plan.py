@@ -262,7 +262,7 @@ def assert_that_cost_repeats_the_plan(cluster: dict, method: str) -> None:
     ]
 
 
-@pytest.mark.law(PLANNED | {"gpipe"}, count=4)
+@pytest.mark.law(PLANNED | {"gpipe"}, count=4, kept=[("sgd", 168)])
 def test_cost_repeats_each_row_of_a_plan(draw):
     settings = draw.choice("batch", [{}, {}, {"batch": 48}, {"global_batch": 960}])
     assert_that_cost_repeats_the_plan(draw_sites(draw, 4, **settings), draw.method)
