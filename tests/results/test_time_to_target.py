@@ -344,8 +344,7 @@ def test_a_folder_accepts_another_order_and_names_what_differs(race):
     methods, compared = race
     backward = dict(reversed(methods.items()))
     assert list(compared(backward).keys()) == list(backward)
-    with pytest.raises(decentral.InvalidInput, match="differs in the seeds\\."):
-        compared(seeds=2)
+    assert {len(result.seeds) for result in compared(seeds=2)} == {2}
     with pytest.raises(decentral.InvalidInput, match="differs in the graph"):
         compared(topology="star")
 
