@@ -68,7 +68,7 @@ def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
         assert "tuned" not in loaded["DADAO"].info
         np.testing.assert_array_equal(loaded[0].model(seed=3), comparison[0].model(seed=3))
     with raises_invalid("--out"):
-        compare(PROBLEM, "ring", methods, stop=12.0, out=tmp_path / "run")
+        compare(PROBLEM, "star", methods, stop=12.0, out=tmp_path / "run")
 
 
 @pytest.mark.slow
