@@ -366,7 +366,6 @@ def test_an_edited_cluster_keeps_the_speeds_of_its_sites():
     assert joined(graph, general)[1].speeds == (2, 3, 3)
 
 
-@pytest.mark.filterwarnings("ignore:cluster.links has no bandwidth")
 def test_an_unused_router_changes_no_price():
     graph = nx.Graph()
     graph.add_node("Paris", workers=8, scaleup_bytes_per_s=1e9)
