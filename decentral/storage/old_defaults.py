@@ -47,7 +47,9 @@ _NEUTRAL_HALVES: dict[str, dict[str, Table]] = {
 
 def _table(value: Any) -> Table:
     """Return a table, given it or only its kind."""
-    return {"kind": value} if isinstance(value, str) else value if isinstance(value, dict) else {}
+    if isinstance(value, str):
+        return {"kind": value}
+    return value if isinstance(value, dict) else {}
 
 
 def _methods(tables: Table) -> Iterator[tuple[Table, Table]]:
