@@ -7,6 +7,7 @@ import pytest
 
 import decentral
 from decentral import cost
+from decentral.cost import what_if
 from tests.helpers.errors import raises_invalid, warns_with
 
 LINKS = {"nic_bytes_per_s": 1e8}
@@ -133,3 +134,11 @@ def test_partitions_outage_files_and_a_single_node_keep_their_devices(tmp_path):
     assert faults_of({"workers": 2}, trace=str(tmp_path / "outages.csv")).down == ((1, 0.0, 60.0),)
     down = faults_of({"nodes": 1, "workers": 2}, down=[[0, 10.0, 60.0], [3, 0.0, 9.0]]).down
     assert set(down) == {(0, 10.0, 60.0), (1, 10.0, 60.0)}
+
+
+@pytest.mark.slow
+def test_a_search_varies_the_workers_on_the_chosen_nodes():
+    spec = {"cluster": NODES | {"model": "125m"}, "use": {"nodes": 2, "workers": 2}}
+    rows = what_if.search(cost.compare_methods(spec, algorithms=["diloco"])).values["diloco"]
+    assert {row["workers"] for row in rows} >= {2, 4}
+    assert {row["devices"] for row in rows} == {16}
