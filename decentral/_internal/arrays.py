@@ -186,6 +186,12 @@ def default_device() -> jax.Device:
     return chosen
 
 
+def default_platform() -> str:
+    """Return the kind of :func:`default_device`, such as ``"cpu"`` or ``"gpu"``."""
+    chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
+    return jax.default_backend() if chosen is None else default_device().platform
+
+
 DATA_SHARE = 0.25
 """The share of a device's memory that copies of the data may take."""
 

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 
 from decentral._internal.arrays import (
     WithLoss,
+    default_platform,
     is_floating,
     leading_size,
     share_of,
@@ -55,7 +56,7 @@ def scan_batches(
     count = leading_size(inputs)
     if is_traceable and count > 1:
         # On a CPU, XLA has no fast kernel for the derivative of a convolution within a loop.
-        may_unroll = count <= MOST_UNROLLED and jax.default_backend() == "cpu"
+        may_unroll = count <= MOST_UNROLLED and default_platform() == "cpu"
         unrolls = may_unroll and "conv_general_dilated" in str(
             jax.make_jaxpr(function)(carry, tree_index(inputs, 0))
         )

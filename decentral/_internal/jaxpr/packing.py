@@ -21,7 +21,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import mlir
 from jax.tree_util import PyTreeDef
 
-from decentral._internal.arrays import is_key
+from decentral._internal.arrays import default_platform, is_key
 from decentral._internal.pytrees import PyTree
 
 LARGEST_BUFFER_SIZE = 2**25
@@ -213,7 +213,7 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
     """Distribute the leaves with the indices ``part`` over as few buffers as the limits allow."""
     sizes = {index: math.prod(leaves[index].shape) for index in part}
     largest_packed_size = (
-        LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
+        LARGEST_PACKED_SIZE_ON_CPU if default_platform() == "cpu" else LARGEST_BUFFER_SIZE
     )
     # A few scalars, such as the indices of an event, are passed one by one.
     is_few_scalars = len(part) <= MOST_SEPARATE_SCALARS and not any(
