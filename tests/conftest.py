@@ -55,6 +55,7 @@ programs.install()
 # These tests get what users get, which is that every call traces its programs again.
 WITHOUT_SHARED_PROGRAMS = (
     "tests/project/",
+    "tests/gpu/",
     "tests/experiment/test_repeated_calls.py",
     "tests/experiment/test_repeated_work.py",
     "tests/problem/test_reuse.py",
