@@ -18,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import default_device
 from decentral._internal.pytrees import PyTree
 from decentral.data.prefetch import Prefetcher
 from decentral.errors import Conflict, InvalidInput, check_integer
@@ -155,7 +156,7 @@ def _gradient_of(problem: Any) -> Callable:
 
     def gradient(params: PyTree, key: jax.Array, step: int) -> PyTree:
         point = ModelTensors(params, problem.model.initial_state(), None, None)
-        return problem.oracles.eager_gradient(point, 0, key, step, jax.local_devices()[0]).tensors
+        return problem.oracles.eager_gradient(point, 0, key, step, default_device()).tensors
 
     return gradient
 

@@ -15,7 +15,13 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.arrays import data_capacity_bytes, size_of, tree_index, tree_stack
+from decentral._internal.arrays import (
+    data_capacity_bytes,
+    default_device,
+    size_of,
+    tree_index,
+    tree_stack,
+)
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
@@ -180,7 +186,7 @@ class GradientOracles:
             return _of_batches(model, point, stacked, key)
 
         def compute(point, worker, stream, step):
-            return pickled.eager_gradient(point, int(worker), stream, step, jax.local_devices()[0])
+            return pickled.eager_gradient(point, int(worker), stream, step, default_device())
 
         # The first point only gives the shapes of the result.
         return external_call(compute, point, point, worker, stream, step)

@@ -50,9 +50,9 @@ def _allows_tf32(backend: Any) -> bool:
 
 def warn_of_inexact_resumption(earlier: Mapping[str, Any]) -> None:
     """Warn if a run with ``earlier`` settings may differ once it is resumed on a GPU."""
-    import jax
+    from decentral._internal.arrays import default_platform
 
-    if jax.default_backend() != "gpu":
+    if default_platform() != "gpu":
         return
     settings = arithmetic_settings()
     changes = [

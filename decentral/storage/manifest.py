@@ -198,6 +198,8 @@ class Manifest:
         resumption = {"start": folders.now(), "commit": current["commit"], **software()}
         if ranks.count() > 1:
             resumption["ranks"] = ranks.count()
+        if current["device"] != self.device:
+            resumption["device"] = current["device"]
         self.resumed = [*self.resumed, resumption]
         self.mixes_versions |= self.package_hash != current["package_hash"]
         self.update(status="running", end=None, error=None, diverged=False, needs_update=False)

@@ -43,16 +43,22 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
     }
     if device:
-        first = jax.devices()[0]
-        facts["device"] = {
-            "platform": first.platform,
-            "kind": first.device_kind,
-            "count": jax.device_count(),
-        }
+        facts["device"] = device_entry()
     if ranks.count() > 1:
         facts["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
     return facts | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
+
+
+def device_entry() -> dict[str, Any]:
+    """Describe JAX's default device, on which a run that starts now is computed."""
+    import jax
+
+    from decentral._internal.arrays import default_device
+
+    device = default_device()
+    count = jax.device_count(device.platform)
+    return {"platform": device.platform, "kind": device.device_kind, "count": count}
 
 
 def software() -> Mapping[str, Any]:
