@@ -202,7 +202,7 @@ def _with_executor(setup: Setup, executor: str) -> Setup:
     """Use an earlier executor if possible, since the ranks and the free memory may have changed."""
     if executor == "sequential":  # It takes every run.
         return dataclasses.replace(setup, executor=executor)
-    return setup.preferring(executor)
+    return setup.continuing(executor)
 
 
 def with_event_counts(record: Record, events_at: Mapping[int, int]) -> Record:

@@ -1,8 +1,9 @@
 """The test whether stored work belongs to a method of a call.
 
 Within one version of decentral and its libraries, the hashes of the two identities decide. Another
-version may trace other programs, so an input then counts as changed only if its settings differ
-too. Its repairs and its events tell whether that version would compute another result.
+version or another kind of device may trace other programs, so an input then counts as changed only
+if its settings differ too. A version's repairs and its events tell whether it would compute another
+result.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from decentral.experiment.identity import (
     events_hash,
     identities_of,
     input_of,
+    is_hashed_alike,
+    other_settings,
     shared_identity,
     traced_methods,
     with_part_of_grid,
@@ -79,7 +82,9 @@ class Recognizer:
             return " and ".join(repairs)
         if changed == ["events"] and not manifest.is_of_this_version:
             return "this version gives it other events"
-        names = [name for name in _other_settings(identity, stored) if input_of(name) in changed]
+        names = [
+            name for name in self._other_settings(identity, stored) if input_of(name) in changed
+        ]
         names = [name for name in names if name != "events"]
         is_unsure = not stored.identity.settings or all(map(_is_of_code, names))
         if is_unsure and not manifest.is_of_this_version:
@@ -89,10 +94,10 @@ class Recognizer:
     def differences(self, identity: CallIdentity, stored: StoredMethod) -> list[str]:
         """Return the names of the inputs in which a stored method differs from an identity."""
         changed = _other_hashes(identity, stored.identity.hashes)
-        if not changed or stored.run.manifest.is_of_this_version:
+        if not changed or is_hashed_alike(stored.identity, stored.run.manifest):
             return changed
         if stored.identity.settings:
-            inputs = set(map(input_of, _other_settings(identity, stored)))
+            inputs = set(map(input_of, self._other_settings(identity, stored)))
             return [key for key in changed if key in inputs]
         if _differs_in_format_0(self._experiment.problem_at(0).value):
             return changed
@@ -118,11 +123,15 @@ class Recognizer:
         changed = self.differences(identity, stored)
         if not manifest.is_of_this_version and stored.identity.settings:
             # Code may only seem edited, so it is computed again instead of being refused.
-            certain = filterfalse(_is_of_code, _other_settings(identity, stored))
+            certain = filterfalse(_is_of_code, self._other_settings(identity, stored))
             changed = list(filter(set(map(input_of, certain)).__contains__, changed))
         elif manifest.versions.get("jax") != software()["versions"]["jax"]:
             changed = [key for key in changed if key != "problem"]  # It has a program in its hash.
         return [key for key in changed if key not in OWN_INPUTS]
+
+    def _other_settings(self, identity: CallIdentity, stored: StoredMethod) -> list[str]:
+        settings = Description(identity.settings, identity.defaults)
+        return other_settings(self._experiment, settings, stored.identity)
 
     def _identity(self, name: str, stored: StoredMethod, *, is_whole: bool) -> CallIdentity | None:
         """Return a method's identity with a stored extent, or None if it cannot run with that."""
@@ -193,10 +202,6 @@ def _other_hashes(identity: CallIdentity, stored: Mapping[str, str]) -> list[str
     # Older folders have only the hash of a sample of large data.
     known = {LARGE_DATA: identity.hashes.get(LARGE_DATA), **stored}
     return [name for name, own in identity.hashes.items() if known.get(name) != own]
-
-
-def _other_settings(identity: CallIdentity, stored: StoredMethod) -> list[str]:
-    return Description(identity.settings, identity.defaults).differences(stored.identity.settings)
 
 
 def _is_of_code(setting: str) -> bool:
