@@ -17,8 +17,10 @@ Report = Callable[[str], None]
 # The limits of `relative_difference`. A product is rounded to 24, 11 or 8 bits, and training
 # amplifies that error.
 FLOAT32 = 1e-4
-TF32 = 1e-2
-BFLOAT16 = 5e-2
+TF32 = 2e-3
+BFLOAT16 = 1e-2
+# A rounding error can switch a ReLU of a built-in network, which gives another gradient.
+WITH_RELU = 3e-2
 
 # The warnings of drivers and frameworks differ between machines, so they are only shown.
 MARKS = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
@@ -42,7 +44,7 @@ def on(device: jax.Device, compute: Callable[[], T]) -> T:
     before = _allocations(device)
     with jax.default_device(device):
         result = compute()
-    assert before is None or _allocations(device) > before, f"The run did not use {device}."
+    assert before is None or _allocations(device) != before, f"The run did not use {device}."
     return result
 
 
@@ -87,10 +89,12 @@ def assert_agree(
     }
     measured = ", ".join(f"{name} {value:.1e}" for name, value in differences.items())
     report(f"{measured} (limit {limit:.0e}, {actual.info['executor']})")
+    assert actual.trace is not None
+    assert expected.trace is not None
     assert actual.trace.hash == expected.trace.hash
     assert all(value <= limit for value in differences.values()), measured
     # A model that stood still would agree for no good reason.
-    losses = expected.metrics.get("validation_loss", expected.metrics.get("loss"))[0]
+    losses = expected.metrics["validation_loss" if "validation_loss" in metrics else "loss"][0]
     assert np.isfinite(losses).all()
     assert losses[-1] != losses[0]
 

@@ -9,7 +9,7 @@ import pytest
 
 import decentral
 from decentral.experiment.checkpoints import Checkpoints
-from tests.gpu.comparison import MARKS, TF32, assert_agree, cpu, gpu, has_gpu, on
+from tests.gpu.comparison import MARKS, TF32, WITH_RELU, assert_agree, cpu, gpu, has_gpu, on
 from tests.gpu.workloads import METHODS, NETWORKS, settings, simulate
 from tests.helpers.paths import ROOT
 
@@ -74,8 +74,7 @@ def test_a_result_continues_to_a_later_stop(network, first, second, report):
     begun = on(DEVICES[first](), lambda: compute(4.0))
     continued = on(DEVICES[second](), lambda: compute(8.0, resume_from=begun))
     assert continued.info["executor"] == begun.info["executor"]
-    # The ReLUs of the built-in network turn a rounding error into another gradient.
-    limit = 5 * TF32 if network == "resnet" else TF32
+    limit = WITH_RELU if network == "resnet" else TF32
     assert_agree(continued, on(cpu(), lambda: compute(8.0)), limit, report)
 
 

@@ -10,6 +10,7 @@ from tests.gpu.comparison import (
     FLOAT32,
     MARKS,
     TF32,
+    WITH_RELU,
     assert_agree,
     assert_devices_agree,
     gpu,
@@ -28,8 +29,7 @@ EXECUTORS = ("batched", "sequential")
 @pytest.mark.parametrize("method", METHODS)
 def test_a_jax_model(method, executor, report):
     network = NETWORKS["revnet" if method == "petra" else "jax"]
-    # The ReLUs of the built-in network turn a rounding error into another gradient.
-    limit = BFLOAT16 if method == "petra" else TF32
+    limit = WITH_RELU if method == "petra" else TF32
     assert_devices_agree(lambda: simulate(network(), method, executor=executor), limit, report)
 
 
@@ -51,7 +51,7 @@ def test_a_pytorch_model(method, network, report):
 def test_without_tf32_only_the_last_bits_differ(network, executor, monkeypatch, report):
     if network == "torch":
         monkeypatch.setattr(pytest.importorskip("torch").backends.cudnn, "allow_tf32", False)
-    # Even the last bit can switch a ReLU.
+    # Even the last bit can switch a ReLU, but rarely does.
     limit = TF32 if network == "resnet" else FLOAT32
     with jax.default_matmul_precision("float32"):
         assert_devices_agree(
