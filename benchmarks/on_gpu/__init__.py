@@ -1,0 +1,1 @@
+"""The workloads and the contestants of benchmarks/gpu.py."""
