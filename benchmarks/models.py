@@ -4,8 +4,6 @@ on the same events.
     python benchmarks/models.py
         both models in both frameworks, about 8 minutes on 2 cores
     python benchmarks/models.py --model cnn --framework jax
-    python benchmarks/models.py --device gpu
-        the same on one GPU; needs the CUDA builds of JAX and PyTorch
     python benchmarks/models.py --distilgpt2
         the peak memory of DiLoCo on 8 workers, beside its estimate
 
@@ -14,7 +12,7 @@ on 8 workers with DiLoCo and AdamW. Each implementation runs twice in a process 
 a compilation cache. The second run gives the time per gradient, including the setup and two
 evaluations, and the memory that a run adds once everything is imported and compiled. The first run
 gives the peak memory of the whole process, and the time that JAX spent on compilation. Times are
-CPU seconds on a CPU, which other processes disturb less than wall time, and wall seconds on a GPU.
+CPU seconds, which other processes disturb less than wall time. benchmarks/gpu.py times a GPU.
 """
 
 from __future__ import annotations
@@ -226,7 +224,7 @@ def events_of(model: str) -> list[list]:
     ]
 
 
-def with_decentral(framework: str, model: str, train, validation, events, device: str):
+def with_decentral(framework: str, model: str, train, validation, events):
     import decentral
 
     options = {"n": WORKERS[model], "batch_size": BATCH[model], "validation": validation}
@@ -251,7 +249,7 @@ def sample(train, model: str, worker: int, step: int):
     return train[0][rows], train[1][rows]
 
 
-def by_hand_in_jax(model: str, train, validation, events, device: str):
+def by_hand_in_jax(model: str, train, validation, events):
     import jax
     import jax.numpy as jnp
     import optax
@@ -329,27 +327,22 @@ def by_hand_in_jax(model: str, train, validation, events, device: str):
                 anchor, momentum = outer_step(anchor, momentum, mean_of(params))
                 for worker in range(n):
                     params[worker] = jax.block_until_ready(tree_map(jnp.copy, anchor))
-            if device == "cpu":  # Queued computations would allocate their memory in advance.
-                jax.block_until_ready(params[a])
+            # Queued computations would allocate their memory in advance.
+            jax.block_until_ready(params[a])
         return float(evaluate(*mean_of(list(zip(params, states, strict=True))), validation))
 
     return run
 
 
-def by_hand_in_torch(model: str, train, validation, events, device: str):
+def by_hand_in_torch(model: str, train, validation, events):
     import copy
 
     import torch
 
-    (first, loss), n, where = (
-        torch_model(model),
-        WORKERS[model],
-        "cuda" if device == "gpu" else "cpu",
-    )
-    first.to(where)
+    (first, loss), n = torch_model(model), WORKERS[model]
 
     def tensors(batch):
-        return [torch.from_numpy(part).to(where) for part in batch]
+        return [torch.from_numpy(part) for part in batch]
 
     def arrays(module):
         return [value for value in module.state_dict().values() if value.is_floating_point()]
@@ -415,12 +408,6 @@ def resident_mib(field: str) -> float:
     return int(next(line for line in lines if line.startswith(field)).split()[1]) / 1024
 
 
-def gpu_peak_mib() -> float:
-    jax, torch = sys.modules.get("jax"), sys.modules.get("torch")
-    of_jax = jax.devices()[0].memory_stats()["peak_bytes_in_use"] if jax else 0
-    return (of_jax + (torch.cuda.max_memory_allocated() if torch else 0)) / 2**20
-
-
 def timed_compilation(clock) -> list[float]:
     """Return a list whose item accumulates the time that JAX spends on tracing,
     lowering and compiling.
@@ -443,21 +430,16 @@ def timed_compilation(clock) -> list[float]:
     return total
 
 
-def measure(implementation: str, framework: str, model: str, device: str) -> dict:
-    events, clock = (
-        json.load(sys.stdin),
-        time.process_time if device == "cpu" else time.perf_counter,
-    )
+def measure(implementation: str, framework: str, model: str) -> dict:
+    events, clock = json.load(sys.stdin), time.process_time
     compiling = (
         timed_compilation(clock) if implementation == "decentral" or framework == "jax" else [None]
     )
     by_hand = by_hand_in_jax if framework == "jax" else by_hand_in_torch
     build = partial(with_decentral, framework) if implementation == "decentral" else by_hand
-    run = build(
-        model, dataset(model, 64 * WORKERS[model]), dataset(model, BATCH[model]), events, device
-    )
+    run = build(model, dataset(model, 64 * WORKERS[model]), dataset(model, BATCH[model]), events)
     loss = run()
-    peak_mib, compile_s = resident_mib("VmHWM") if device == "cpu" else gpu_peak_mib(), compiling[0]
+    peak_mib, compile_s = resident_mib("VmHWM"), compiling[0]
     gc.collect()
     ctypes.CDLL("libc.so.6").malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")  # This resets VmHWM.
@@ -467,7 +449,7 @@ def measure(implementation: str, framework: str, model: str, device: str) -> dic
     return {
         "time per gradient": (clock() - began) / gradients,
         "peak memory": peak_mib,
-        "memory of the run": resident_mib("VmHWM") - before_mib if device == "cpu" else peak_mib,
+        "memory of the run": resident_mib("VmHWM") - before_mib,
         "compilation": compile_s,
         "loss": loss,
     }
@@ -509,7 +491,6 @@ def main() -> int:
     )
     parser.add_argument("--model", choices=list(WORKERS), action="append")
     parser.add_argument("--framework", choices=["jax", "torch"], action="append")
-    parser.add_argument("--device", choices=["cpu", "gpu"], default="cpu")
     parser.add_argument("--distilgpt2", action="store_true")
     parser.add_argument("--child", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -517,36 +498,18 @@ def main() -> int:
         distilgpt2()
         return 0
     if options.child:
-        print(
-            json.dumps(
-                measure(options.child, options.framework[0], options.model[0], options.device)
-            )
-        )
+        print(json.dumps(measure(options.child, options.framework[0], options.model[0])))
         return 0
-    # JAX would otherwise reserve most of the GPU, which it has to share with PyTorch.
-    environment = os.environ | {
-        "XLA_PYTHON_CLIENT_PREALLOCATE": "false",
-        "JAX_ENABLE_COMPILATION_CACHE": "false",
-    }
+    environment = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_ENABLE_COMPILATION_CACHE": "false"}
     environment.setdefault(
         "OMP_WAIT_POLICY", "PASSIVE"
     )  # Threads that spin would count as CPU time on a busy machine.
-    environment["JAX_PLATFORMS"] = "cpu" if options.device == "cpu" else "cuda,cpu"
     os.environ["JAX_PLATFORMS"], misses = "cpu", 0
     print(f"{'workload':30}{'measure':20}{'decentral':>12}{'by hand':>12}{'ratio':>8}{'limit':>8}")
     for model in options.model or WORKERS:
         events = json.dumps(events_of(model))
         for framework in options.framework or ["jax", "torch"]:
-            command = [
-                sys.executable,
-                __file__,
-                "--model",
-                model,
-                "--framework",
-                framework,
-                "--device",
-                options.device,
-            ]
+            command = [sys.executable, __file__, "--model", model, "--framework", framework]
             ours, theirs = (
                 json.loads(
                     subprocess.check_output(

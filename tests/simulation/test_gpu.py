@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -104,35 +103,13 @@ def test_a_run_on_a_gpu_warns_of_slow_or_inexact_arithmetic(monkeypatch, tmp_pat
 
 
 @pytest.mark.xslow
-def test_the_script_measures_and_writes_its_page(tmp_path):
-    command = [
-        sys.executable,
-        str(ROOT / "benchmarks" / "gpu.py"),
-        "--smoke",
-        "--write",
-        "--docs",
-        str(tmp_path),
-        "--n",
-        "8",
-    ]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu"}
+@pytest.mark.parametrize(("workload", "columns"), [("cnn", 8), ("digits_16", 5)])
+def test_the_benchmark_prints_a_row_without_a_gpu(workload, columns):
+    pytest.importorskip("torch")
+    command = [sys.executable, str(ROOT / "benchmarks" / "gpu.py"), "--only", workload]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    kept = json.loads((tmp_path / "gpu.json").read_text())
-    assert [line["workload"] for line in kept["cpu"]["lines"]] == ["logistic", "mlp", "gossip"]
-    for line in kept["cpu"]["lines"]:
-        assert line["events_per_s"] > 0
-        assert line["events_per_row"] > 1
-    text = (tmp_path / "speed.md").read_text()
-    assert "## Executors" in text
-    assert done.stdout.count("| logistic | 8 |") == 1
-    # A table from another platform is kept.
-    kept["cuda"] = {
-        "about": kept["cpu"]["about"] | {"device": "H100"},
-        "lines": kept["cpu"]["lines"],
-    }
-    (tmp_path / "gpu.json").write_text(json.dumps(kept))
-    subprocess.run([*command, "--only", "gossip"], env=environment, check=True, capture_output=True)
-    text = (tmp_path / "speed.md").read_text()
-    assert "## CUDA: H100" in text
-    assert text.count("### CPU:") == 1
+    _, *cells = done.stdout.splitlines()[-1].strip("| ").split(" | ")
+    assert len(cells) == columns - 1
+    assert float(cells[0].split()[0].replace(",", "")) > 0
