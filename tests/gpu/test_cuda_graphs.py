@@ -13,6 +13,7 @@ from tests.gpu.workloads import simulate
 torch = pytest.importorskip("torch")
 cuda_graphs = pytest.importorskip("decentral.model.torch_models.cuda_graphs")
 checkpoint = pytest.importorskip("torch.utils.checkpoint").checkpoint
+emulate_graphs = pytest.importorskip("tests.gpu.emulated_graphs").emulate_graphs
 nn = torch.nn
 pytestmark = MARKS
 
@@ -79,7 +80,7 @@ def host_array(module, hidden):
 
 def other_stream(module, hidden):
     """Launch a kernel on the default stream, as a careless extension does."""
-    if not hidden.is_cuda:
+    if not has_gpu():
         return hidden
     values, ones = hidden.detach(), torch.ones_like(hidden)
     scale = torch.empty_like(hidden)
@@ -96,7 +97,7 @@ def other_stream(module, hidden):
 
 def forbidden_call(module, hidden):
     """Make a call that CUDA forbids in a recording, and that PyTorch does not check."""
-    if hidden.is_cuda:
+    if has_gpu():
         torch.cuda.current_stream().query()
     return dropout(module, hidden)
 
@@ -127,13 +128,19 @@ def train(function):
     inputs = rng.normal(size=(128, 6)).astype(np.float32)
     # About one batch in six has no label.
     labels = np.where(rng.random(128) < 0.8, -100, inputs[:, :3].argmax(1))
-    problem = decentral.Problem.from_torch(Network(function), (inputs, labels), n=4, batch_size=8)
+    problem = decentral.Problem.from_torch(
+        Network(function), (inputs, labels), n=4, batch_size=8, eval_batch_size=8
+    )
     return simulate(problem, "a2cid2", stop=24.0, callback=cool)
 
 
-@pytest.mark.sample("counter")
+@pytest.mark.sample(
+    *("dropout", "edited_by_a_callback", "python_random", "own_generator", "counter", "branch")
+)
 @pytest.mark.parametrize("function", IS_REPLAYED)
 def test_a_replay_computes_what_the_python_code_does(function, monkeypatch, report):
+    if not has_gpu():
+        emulate_graphs(monkeypatch)
     replay = cuda_graphs.Recording.replay
     with mock.patch.object(
         cuda_graphs.Recording, "replay", autospec=True, side_effect=replay
@@ -147,5 +154,6 @@ def test_a_replay_computes_what_the_python_code_does(function, monkeypatch, repo
     )
     report(f"{spy.call_count} replays, difference {difference:.1e}")
     assert difference < 1e-5
-    if has_gpu() and IS_REPLAYED[function] is not None:
+    needs_gpu = function in (host_array, other_stream, forbidden_call)
+    if IS_REPLAYED[function] is not None and (has_gpu() or not needs_gpu):
         assert (spy.call_count > 50) == IS_REPLAYED[function]

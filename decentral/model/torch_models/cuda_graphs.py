@@ -17,6 +17,7 @@ import jax
 import torch
 
 from decentral._internal import compat
+from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.global_generators import global_states
 from decentral.model.torch_models.arrays import seeded
 from decentral.model.torch_models.profile import address
@@ -33,6 +34,11 @@ REPLAY_TOLERANCE = 1e-2
 """The relative difference from the rehearsal that atomic additions in bfloat16 can explain."""
 
 Computation = Callable[[Sequence[torch.Tensor]], list[torch.Tensor]]
+
+
+def may_record(device: jax.Device) -> bool:
+    """Return whether a device has CUDA graphs, and the user is not debugging the Python code."""
+    return device.platform == "gpu" and not is_jit_disabled()
 
 
 class Recording(NamedTuple):
