@@ -6,6 +6,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import lru_cache, wraps
 from typing import Any, TypeVar
 
@@ -18,6 +19,22 @@ KEPT_PROGRAMS = 16
 _caches_of_call: ContextVar[dict[Callable, Callable] | None] = ContextVar(
     "caches_of_call", default=None
 )
+
+
+@dataclass(frozen=True, eq=False)
+class SameObject:
+    """A key that stands for one particular object, such as a table, which may not be hashable.
+
+    Unlike an ``id``, it keeps the object alive, so no later object can get the same key.
+    """
+
+    value: object
+
+    def __hash__(self) -> int:
+        return object.__hash__(self.value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SameObject) and other.value is self.value
 
 
 @contextlib.contextmanager

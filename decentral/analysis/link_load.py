@@ -271,7 +271,8 @@ def bytes_of_events(trace: Trace, protocol: Protocol, environment: Environment) 
         return np.array([costs.pipeline_bytes(op) for op in trace.ops])[trace.op]
     message_bytes = np.array([_mean_message_bytes(op, costs) for op in trace.ops])
     messages = trace.messages_of_events * attempts_per_message(protocol, environment, trace.ops)
-    downloads = downloads_of_events(trace, environment.cluster_or_default.mean_attempts)
+    attempts = [environment.cluster_or_default.mean_attempts] * len(trace.seed_runs)
+    downloads = downloads_of_events(trace, attempts)
     return messages * message_bytes[trace.op] + downloads * costs.state_bytes
 
 

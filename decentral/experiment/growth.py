@@ -126,10 +126,6 @@ def _take(
 def _fitting_seeds(setup: Setup, result: Result) -> set[int]:
     """Return the seeds of a part whose evaluations are the run's, or the run's first ones."""
     assert setup.events is not None
-    # A simulation takes its unit of time from its first seed.
-    units_s = {environment.time_unit_s for environment in setup.known_environments}
-    if result.seeds != setup.seeds and units_s != {result.info["time_unit_s"]}:
-        return set()
     times_s, _ = setup.record.schedule(setup.events)
     if _is_shorter(result, setup):
         times_s = times_s[:, : result.metrics["time_s"].shape[1]]
@@ -144,7 +140,7 @@ def _obstacle(setup: Setup, result: Result) -> str:
     if _is_shorter(result, setup) and not setup.events.one_horizon:
         return UNEQUAL_ENDS
     if not _fitting_seeds(setup, result) >= set(result.seeds) & set(setup.seeds):
-        return "its seeds have other evaluation times or units of time"
+        return "its seeds have other evaluation times"
     return (
         "its final states were not all kept, as in the batched runs of a sweep, or are shared with "
         "seeds that are left out"

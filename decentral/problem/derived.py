@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral._internal.memoization import results_about
+from decentral._internal.memoization import SameObject, results_about
 from decentral._internal.metrics import is_of_workers
 from decentral.problem.evaluation import with_worker_metrics
 
@@ -83,7 +83,7 @@ def reported_metrics(
         # Checking, reusing and reporting a result all need its scores, which may be slow to derive.
         known = results_about(problem)
         values = ((name, measured[name][index].tobytes()) for name in inputs)
-        key = _scores_at, id(problem.derived), *values
+        key = _scores_at, SameObject(problem.derived), *values
         if key not in known:
             known[key] = _scores_at(problem.derived, measured, names, index)
         for name, score in known[key].items():

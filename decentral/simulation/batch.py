@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import jax
 import numpy as np
 
-from decentral.algorithm.base import Algorithm
+from decentral._internal.memoization import SameObject
 from decentral.executor.batched.schedule import BatchShapes
+from decentral.protocol import Environment, Requirements, StepCosts
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
@@ -19,51 +21,86 @@ from decentral.trace.merging import merge
 
 Key = TypeVar("Key", bound=Hashable)
 
+_JOINED = "seeds", "problems", "environments", "algorithms", "stops"
+"""The fields of a setup that have one item per seed."""
+
+_MAY_DIFFER: dict[type, set[str]] = {
+    Setup: {
+        # These are joined, and `kind_of` compares what their seeds must have in common.
+        *(*_JOINED, "events"),
+        # These are replaced in a batch, or they affect only the speed and the rounding.
+        *("name", "shapes", "events_wall_s", "request", "execution", "size", "may_stream"),
+        # These have shaped the events and the step sizes, or they describe a run's own result.
+        *("given", "graph_key", "protocol", "cluster", "placement", "given_stop", "constants"),
+        *("trace_name", "warnings", "event_warnings"),
+        *("tuned", "tuning_notes", "is_auto_tuned", "tuning"),
+    },
+    # Each of the remaining fields has only shaped the events and the step sizes, or is read for
+    # each seed, or counts through `Setup.shared`.
+    Environment: {
+        *("topology", "nominal_topology", "assumed_topology", "schedule", "worst", "cluster"),
+        *("gradients_per_s", "rates_are_known", "trains_alone", "fewest_ports", "matchmaker"),
+        *("exchanges_overlap", "exchanges_in_bursts", "round_clients", "sampled_clients"),
+        *("seed", "schedule_seed", "gradient_budget", "gradients_without_outages", "time_unit_s"),
+    },
+    Requirements: {"exchanges_per_time_unit", "local_steps", "mixings", "algorithm_name"},
+    StepCosts: {
+        *("optimizer_share", "optimizer_s", "backward_share", "worker_step", "replicas", "service"),
+        *("stage_scales", "update_shares", "full_gradient_batches"),
+        *("state_bytes", "stage_bytes", "gossip_bytes", "joint_bytes"),
+    },
+}
+"""The fields that may differ within a batch. Any other field keeps runs apart if it differs."""
+
 
 def kind_of(setup: Setup) -> tuple:
     """Return a key that must be equal for runs that are computed together.
 
-    The caller must also compare their problems and recording options.
+    Every input counts unless ``_MAY_DIFFER`` lists it, so a forgotten one costs only speed.
     """
     # Running large models together would save no time and multiply their memory.
     if setup.executor != "batched":
-        return (id(setup),)  # No other run has this key.
+        return (SameObject(setup),)
     trace = setup.trace
     environments = setup.known_environments
-    algorithms = setup.algorithms
-    environment = environments[0]
-    # A simulation reads its time unit, cluster and message sizes from its first seed, so
-    # they must agree.
-    has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
-    # A trial needs its time unit only for the algorithm's flow.
-    needs_unit = not setup.is_trial or type(algorithms[0]).flow is not Algorithm.flow
-    unit_s = environment.time_unit_s if needs_unit else None
-    timing = unit_s, has_unequal_speeds, trace.duration_s is None
-    sizes = (
-        environment.cluster_or_default.workload,
-        environment.costs.activation_bytes,
-        environment.costs.cut_bytes,
-        environment.costs.message_bytes,
-        environment.costs.reply_bytes,
-        environment.costs.message_shares,
-        environment.neighbors.shape if environment.requirements.per_neighbor else None,
-    )
-    weights = exchange_weights(algorithms, environments, np.float32)
-    # One environment that does not specify whether its exchanges overlap would switch off the step
-    # weights of all seeds.
-    missing_weights = environment.exchanges_overlap is None, weights is None
-    # The communication patterns that occur decide where the model is stored and how
-    # gradients are scaled.
-    patterns = {op.pattern for op in trace.ops if trace.counts[op.name]}
+    clusters = (each.cluster_or_default for each in environments)
+    # A batch keeps no final states, so runs with other time units are better off alone. Trials
+    # need no states.
+    unit_s = None if setup.is_trial else setup.units_s.item(0)
     return (
+        _compared(setup),
+        setup.shared,
+        _without_repeats(map(_compared, environments)),
+        _without_repeats(cluster.workload for cluster in clusters),
+        setup.has_unequal_speeds,
+        unit_s,
+        # A batch runs the code of its first problem on the data of all.
+        {problem.computation_digest for problem in setup.problems},
+        trace.n_workers,
         trace.ops,
         trace.banks,
-        timing,
-        sizes,
-        missing_weights,
-        patterns,
+        trace.duration_s is None,
+        exchange_weights(setup.algorithms, environments, np.float32) is None,
+        # The communication patterns that occur decide where the model is stored and how
+        # gradients are scaled.
+        {op.pattern for op in trace.ops if trace.counts[op.name]},
         jax.tree.structure(setup.compiled_algorithms[0]),
     )
+
+
+def _compared(value: Any) -> Any:
+    """Return a value without the fields that may differ, in a form that ``==`` can compare."""
+    for cls, may_differ in _MAY_DIFFER.items():
+        if isinstance(value, cls):
+            names = [field.name for field in dataclasses.fields(value)]
+            return [_compared(getattr(value, name)) for name in names if name not in may_differ]
+    has_arrays = any(getattr(leaf, "ndim", 0) for leaf in jax.tree.leaves(value))
+    return SameObject(value) if has_arrays else value
+
+
+def _without_repeats(values: Iterable) -> list:
+    """Drop consecutive equal values, so that the number of seeds does not count."""
+    return [value for value, _ in itertools.groupby(values)]
 
 
 def group_by_kind(kinds: Mapping[Key, Sequence]) -> list[list[Key]]:
@@ -85,7 +122,7 @@ def together(setups: Sequence[Setup], name: str, shapes: BatchShapes | None = No
     The simulation tolerates runs that diverge.
     """
 
-    def joined(field: str) -> tuple:
+    def joined(field: str) -> Any:
         return tuple(item for setup in setups for item in getattr(setup, field))
 
     batch = dataclasses.replace(
@@ -96,10 +133,7 @@ def together(setups: Sequence[Setup], name: str, shapes: BatchShapes | None = No
         warnings=(),
         shapes=shapes,
         record=dataclasses.replace(setups[0].record, final="none"),
-        seeds=joined("seeds"),
-        problems=joined("problems"),
-        environments=joined("environments"),
-        algorithms=joined("algorithms"),
+        **{field: joined(field) for field in _JOINED},
     )
     return Simulation(batch, tolerant=True)
 

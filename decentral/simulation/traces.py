@@ -88,7 +88,8 @@ def _with_realized_constants(setup: Setup) -> Setup:
 def _has_absences(setup: Setup) -> bool:
     """Return whether some worker is down or cut off for a part of the run."""
     assert setup.events is not None
-    has_partitions = setup.cluster is not None and bool(setup.cluster.faults.partitions)
+    environments = setup.known_environments
+    has_partitions = any(each.cluster_or_default.faults.partitions for each in environments)
     return has_partitions or bool(setup.events.counts.get(LEAVE.name))
 
 
@@ -127,7 +128,7 @@ def _timing_key(setup: Setup) -> Hashable:
     key = (
         setup.protocol,
         setup.graph_key,
-        setup.stop,
+        setup.stops,
         *(environment.timing_key for environment in setup.known_environments),
     )
     try:
@@ -162,20 +163,19 @@ def _events_of(setup: Setup) -> Trace | Stream:
         and setup.may_stream
         and setup.executor == "batched"
         and not budget
-        and can_stream(setup.known_protocol, setup.record, environment)
+        and all(can_stream(setup.known_protocol, setup.record, e) for e in setup.known_environments)
     ):
         return _stream_of(setup)
     traces = []
-    for environment, seed in _tracked_seeds(setup):
-        stop = (
-            stop_at_bytes(budget, setup.known_protocol, environment, seed) if budget else setup.stop
-        )
+    for environment, stop, seed in _tracked_seeds(setup):
+        if budget:
+            stop = stop_at_bytes(budget, setup.known_protocol, environment, seed)
         traces.append(_timeline(setup.known_protocol, environment, stop, seed))
     return merge(traces)
 
 
-def _tracked_seeds(setup: Setup) -> Iterator[tuple[Environment, int]]:
-    seeds = zip(setup.known_environments, setup.seeds, strict=True)
+def _tracked_seeds(setup: Setup) -> Iterator[tuple[Environment, Stop, int]]:
+    seeds = zip(setup.known_environments, setup.stops, setup.seeds, strict=True)
     return tracked(seeds, "events of the seeds", len(setup.seeds))
 
 
@@ -184,8 +184,8 @@ def _stream_of(setup: Setup) -> Stream:
     protocol = cast("ClusterProtocol | Recorded", setup.protocol)  # `can_stream` has checked it.
     sources = []
     seed_runs = []
-    for environment, seed in _tracked_seeds(setup):
-        source = protocol.stream(environment, setup.stop, seed)
+    for environment, stop, seed in _tracked_seeds(setup):
+        source = protocol.stream(environment, stop, seed)
         sources.append(source)
         # `marked` adds the worker labels and the time unit.
         seed_runs.append(environment.marked(SeedRun(seed, source.horizon_s)))
@@ -193,7 +193,7 @@ def _stream_of(setup: Setup) -> Stream:
     # Creating the stream runs through all events once, to count them and to locate the evaluations.
     with naming(setup.known_environments[0].topology.labels):
         samples = unequal_samples(setup.problems)
-        attempts = setup.known_environments[0].cluster_or_default.mean_attempts
+        attempts = [each.cluster_or_default.mean_attempts for each in setup.known_environments]
         stream = Stream(sources, tuple(seed_runs), record.marks, samples, attempts)
     # Evaluations may be requested after given numbers of events, which the run must reach.
     if record.events is not None and record.events[-1] > len(stream):

@@ -89,16 +89,12 @@ def exchange_weights(
     algorithms: Sequence[Algorithm], environments: Sequence[Environment | None], dtype
 ) -> EdgeWeights | None:
     """Return the factors that keep the exchanges on edges with delays stable, or None for ones."""
-    # Only asynchronous exchanges on a cluster have weights, and only they set exchanges_overlap.
-    asynchronous = [
-        environment
-        for environment in environments
-        if environment is not None and environment.exchanges_overlap is not None
-    ]
-    if len(asynchronous) < len(environments) or algorithms[0].step_sizes != "cluster":
+    known = [environment for environment in environments if environment is not None]
+    if len(known) < len(environments) or algorithms[0].step_sizes != "cluster":
         return None
-    weights = [environment.delayed.weights for environment in asynchronous]
+    # Only asynchronous exchanges on a cluster have weights, and only they set exchanges_overlap.
+    weights = [None if each.exchanges_overlap is None else each.delayed.weights for each in known]
     if all(of_seed is None for of_seed in weights):
         return None
-    edges = [environment.undirected.edges for environment in asynchronous]
-    return EdgeWeights.of(asynchronous[0].topology.n, edges, weights, dtype)
+    edges = [environment.undirected.edges for environment in known]
+    return EdgeWeights.of(known[0].topology.n, edges, weights, dtype)

@@ -9,6 +9,7 @@ import contextlib
 import os
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -285,7 +286,10 @@ class RunWriter:
         # Algorithms that share their events and message sizes have the same load, which takes
         # time to compute.
         session = result.session
-        traffic = (id(session.trace), session.message_sizes) if session else result.name
+        traffic: Hashable = result.name
+        if session and session.trace is not None:
+            # Unlike an address, the reference to a deleted trace never equals that to a new one.
+            traffic = weakref.ref(session.trace), session.message_sizes
         if traffic not in self._link_loads:
             self._link_loads[traffic] = result.link_load() or {}
         self._shared.links[result.name] = self._link_loads[traffic]

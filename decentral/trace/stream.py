@@ -134,7 +134,7 @@ class Stream:
         seed_runs: tuple[SeedRun, ...],
         marks: Callable[[np.ndarray, bool], Marks],
         samples: np.ndarray | None = None,
-        attempts: Attempts | None = None,
+        attempts: Sequence[Attempts] = (),
     ) -> None:
         self._sources = tuple(sources)
         self.seed_runs = seed_runs
@@ -364,13 +364,19 @@ def _seed_pieces(source: Source, index: int, seed_runs: tuple[SeedRun, ...]) -> 
         )
 
 
-def downloads_of_events(trace: Trace, attempts: Attempts | None) -> np.ndarray:
-    """Return how often each event sends a state to a worker that returns after an outage."""
+def downloads_of_events(trace: Trace, attempts: Sequence[Attempts]) -> np.ndarray:
+    """Return how often each event sends a state to a worker that returns after an outage.
+
+    ``attempts`` has one function per seed. If it is empty, every state is sent once.
+    """
     is_download = np.array([op == FETCH for op in trace.ops])[trace.op]
     downloads = is_download.astype(float)
-    if attempts is not None and is_download.any():
-        worker, source = trace.operands[is_download, :2].T % trace.n_workers
-        downloads[is_download] = attempts(source, worker)
+    events = np.flatnonzero(is_download)
+    seed_of_download = trace.seed_of_event[events]
+    for seed_index in np.unique(seed_of_download) if attempts else ():
+        of_seed = events[seed_of_download == seed_index]
+        worker, source = trace.operands[of_seed, :2].T % trace.n_workers
+        downloads[of_seed] = attempts[seed_index](source, worker)
     return downloads
 
 
@@ -379,7 +385,7 @@ def count_events(
     segment: np.ndarray,
     segments: int,
     samples: np.ndarray | None = None,
-    attempts: Attempts | None = None,
+    attempts: Sequence[Attempts] = (),
 ) -> dict[str, np.ndarray]:
     """Return float64 counts of shape ``(seeds, segments)``, given the segment of each event.
 

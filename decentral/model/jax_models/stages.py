@@ -20,6 +20,7 @@ from decentral._internal.arrays import is_inexact, zero_if_weightless
 from decentral._internal.fused_kernels import without_fused_kernels
 from decentral._internal.jaxpr.external import needed_equations, rewired
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
+from decentral._internal.memoization import SameObject
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.model.flops import Operations, count_operations
@@ -121,7 +122,7 @@ class JaxStage(AbstractStage):
 
     def program(self, params, state, x) -> Hashable:
         if self.name or self.has_frozen_parameters:
-            return self.name or id(self)
+            return self.name or SameObject(self)
 
         def passes(params, state, x, key):
             y = self.forward(params, state, x, key).output

@@ -20,6 +20,7 @@ from jax.typing import DTypeLike
 
 from decentral._internal.arrays import is_inexact, unwrap_keys
 from decentral._internal.jaxpr.kernel import shapes_like
+from decentral._internal.memoization import SameObject
 from decentral._internal.partition import balanced_starts
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import stage_key
@@ -134,7 +135,7 @@ class AbstractStage(abc.ABC):
 
     def program(self, params: PyTree, state: PyTree, x: PyTree) -> Hashable:
         """Return a value that is equal only for stages that compute the same function."""
-        return id(self)
+        return SameObject(self)
 
 
 class _Group(AbstractStage):

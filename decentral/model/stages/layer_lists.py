@@ -10,6 +10,7 @@ import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from decentral._internal.memoization import SameObject
 from decentral.errors import Conflict, InvalidInput
 
 
@@ -123,16 +124,16 @@ def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> li
 
     The parts of the two models are paired by walking through their attributes together.
     """
-    copy_by_id = {}
+    copy_of = {}
     visited = set()
     pending = [(model, copy)]
     while pending:
         original, copied = pending.pop()
-        if id(original) in visited or isinstance(original, types.FunctionType):
+        if SameObject(original) in visited or isinstance(original, types.FunctionType):
             continue
-        visited.add(id(original))
+        visited.add(SameObject(original))
         if isinstance(original, module_type) or hasattr(original, "shape"):
-            copy_by_id[id(original)] = copied
+            copy_of[SameObject(original)] = copied
         copied_children = _children(copied, module_type)
         pending += [
             (child, copied_children[name])
@@ -141,13 +142,14 @@ def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> li
         ]
 
     def visit(value: Any) -> Any:
-        if id(value) not in copy_by_id:
-            copy_by_id[id(value)] = value  # A reference cycle ends here.
+        key = SameObject(value)
+        if key not in copy_of:
+            copy_of[key] = value  # A reference cycle ends here.
             old = _children(value, module_type)
             new = {name: visit(child) for name, child in old.items()}
             if any(new[name] is not old[name] for name in old):
-                copy_by_id[id(value)] = _with_children(value, new)
-        return copy_by_id[id(value)]
+                copy_of[key] = _with_children(value, new)
+        return copy_of[key]
 
     return [visit(layer) for layer in layers]
 
