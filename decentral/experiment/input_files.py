@@ -7,9 +7,10 @@ import hashlib
 import os
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral._internal import files
+from decentral._internal.config.plugins import code_of, needed
 from decentral.cluster.loading.cluster_files import read_cluster
 from decentral.cluster.loading.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
@@ -49,6 +50,30 @@ def large_file_times(tables: Mapping[str, Any]) -> list[int]:
     return [status.st_mtime_ns for status in statuses if status.st_size > HASHED_BYTES]
 
 
+class InputFiles(NamedTuple):
+    """The state of a spec's input files, and of the user's code as this process has imported it."""
+
+    tables: Mapping[str, Any]
+    hashes: Mapping[str, str]
+    large_times_ns: list[int]
+    code: list[str]
+
+    @classmethod
+    def of(cls, tables: Mapping[str, Any]) -> InputFiles:
+        """Return the present state."""
+        return cls(tables, input_hashes(tables), large_file_times(tables), code_of(tables))
+
+    def edited(self) -> list[str]:
+        """Return the files or modules that have been changed, added or removed since."""
+        now = self.of(self.tables)
+        if now.code != self.code:
+            return needed(self.tables)
+        changed = _differing(now.hashes, self.hashes)
+        if changed or now.large_times_ns == self.large_times_ns:
+            return changed
+        return [path for path in now.hashes if os.path.getsize(path) > HASHED_BYTES]
+
+
 def hashes_under(key: str, value: Any) -> dict[str, str]:
     """Hash the files that a setting names, and those that its TOML files name in turn."""
     hashes: dict[str, str] = {}
@@ -70,15 +95,17 @@ def hashes_under(key: str, value: Any) -> dict[str, str]:
 
 def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) -> None:
     """Check that the input files still have the hashes from the start of the run."""
-    now = input_hashes(tables)
-    changed = sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
-    if changed:
+    if changed := _differing(input_hashes(tables), before):
         raise Conflict(
             "input_hashes",
             f"The input files {shown(changed)} were changed, added or removed after the run "
             "started. Restore them, or start a new run.",
             got=changed,
         )
+
+
+def _differing(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
+    return sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
 
 
 def _paths(key: str, value: Any) -> Iterator[str]:

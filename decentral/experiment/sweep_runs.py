@@ -9,7 +9,7 @@ from decentral._internal.config.grid import Point
 from decentral._internal.config.plugins import named_in
 from decentral.cluster import MeasuredTime
 from decentral.errors import InvalidInput, collected_warnings
-from decentral.experiment.batch import precision_of, stored_work
+from decentral.experiment.batch import stored_work
 from decentral.experiment.extents import as_begun
 from decentral.experiment.hashing import hash_of, source_hash
 from decentral.experiment.identity import identities_of
@@ -58,7 +58,7 @@ def located(spec: Spec, point: Point, history: SweepHistory, cache: Cache) -> Lo
         if causes:
             status = "outdated"
         elif named_in(spec.as_dict()):
-            with precision_of(spec), collected_warnings():
+            with spec.precision(), collected_warnings():
                 if not has_current_scores(folder, spec.experiment(cache)):
                     status = "outdated"
     return Located(run_id, status, unchecked_reason, causes)
@@ -68,7 +68,7 @@ def run_id_of(spec: Spec, cache: Cache) -> tuple[str, str]:
     """Return the id of a new run, and why it may miss an edit of the user's code, if it may."""
     has_own_code = bool(named_in(spec.as_dict()))
     if has_own_code and not measures_time(spec):
-        with precision_of(spec), collected_warnings():
+        with spec.precision(), collected_warnings():
             experiment = spec.experiment(cache)
             with experiment.on_device():
                 identities = identities_of(experiment).values()
@@ -101,7 +101,7 @@ def _is_run(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> boo
 
 def _work_in(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> Reuse:
     donors = [history.folder_of(run_id)]
-    with precision_of(spec), collected_warnings():
+    with spec.precision(), collected_warnings():
         manifest = Manifest()
         experiment = as_begun(spec.experiment(cache), manifests_of(donors), manifest)
         return stored_work(experiment, [], donors, manifest)
