@@ -1,8 +1,9 @@
 """What any release has stored opens whole in this one.
 
-``tools/record_format.py`` has recorded a folder for each format. A recording is *whole* if its
-numbers, models and events read back unchanged, the commands accept it, its spec still runs, and
-its work is continued instead of being computed again.
+``tools/record_format.py`` has recorded a folder for each format, and ``revision_8`` has the same
+calls from the first release of format 2. A recording is *whole* if its numbers, models and events
+read back unchanged, the commands accept it, its spec still runs, and its work is continued instead
+of being computed again.
 
 A result is *outdated* if a later repair concerns its method, or if its call now has other events.
 It must then be computed again, and the stored result must stay under ``earlier/``.
@@ -38,11 +39,12 @@ LATER_STOP_S = 12.0
 ROUNDING = 1e-4
 """The relative difference that another processor may cause in a recomputed number."""
 EXPECTED = {
-    int(path.parent.name.removeprefix("format_")): json.loads(path.read_text())
-    for path in sorted(STORED.glob("format_*/expected.json"))
+    path.parent.name: json.loads(path.read_text())
+    for path in sorted(STORED.glob("*/expected.json"))
 }
-PREVIOUS = (formats.FORMAT - 1,)
-RECENT = (*PREVIOUS, formats.FORMAT)
+FORMATS = [f"format_{number}" for number in range(formats.FORMAT + 1)]
+PREVIOUS = FORMATS[-2:-1]
+RECENT = FORMATS[-2:]
 SHOWN = ("run", "grown", "compare", "saved", "live")
 """The types of the finished run folders."""
 SWEEPS = ("sweep", "grown_sweep")
@@ -56,12 +58,17 @@ REMOVED_SETTING = "participants"
 class Recording:
     """One entry of a format's ``expected.json``. Its name is also that of its folder."""
 
-    format: int
+    release: str
     name: str
 
     @property
+    def is_oldest(self) -> bool:
+        """Whether the recording has format 0, of which only the loading is promised."""
+        return self.release == FORMATS[0]
+
+    @property
     def expected(self) -> Json:
-        return EXPECTED[self.format][self.name]
+        return EXPECTED[self.release][self.name]
 
     @property
     def type(self) -> str:
@@ -83,6 +90,9 @@ class Recording:
         """Return the spec of the recorded call, with the defaults of its time."""
         if self.type.startswith("grown"):
             tables = recorded.GROWN_SPEC
+            if "sgd" in self.results:  # This study has also gained an edited method.
+                edited = {"kind": "sgd", "optimizer": {"kind": "sgd", "learning_rate": 0.1}}
+                tables = tables | {"algorithm": [*tables["algorithm"], edited]}
         elif self.type == "sweep":
             tables = recorded.SPECS["gossip"]
         else:
@@ -91,16 +101,16 @@ class Recording:
 
 
 def for_each(
-    *types: str, without: str = "", in_ci: Container[int] = RECENT
+    *types: str, without: str = "", in_ci: Container[str] = RECENT
 ) -> pytest.MarkDecorator:
     """Run a test for the recordings of some types. The formats outside ``in_ci`` are xslow."""
     cases = [
         pytest.param(
-            Recording(number, name),
-            id=f"format_{number}-{name}",
-            marks=pytest.mark.slow if number in in_ci else pytest.mark.xslow,
+            Recording(release, name),
+            id=f"{release}-{name}",
+            marks=pytest.mark.slow if release in in_ci else pytest.mark.xslow,
         )
-        for number, entries in EXPECTED.items()
+        for release, entries in EXPECTED.items()
         for name, entry in entries.items()
         if entry["type"] in types and name != without
     ]
@@ -112,7 +122,7 @@ def _in_a_copy(request, tmp_path, monkeypatch) -> Iterator[None]:
     """Work in a copy of a recording's files, and without 64-bit mode, as users do."""
     if "recording" in request.fixturenames:
         recording = request.getfixturevalue("recording")
-        source = STORED / f"format_{recording.format}"
+        source = STORED / recording.release
         own_folders = (recording.name, f"interrupted_{recording.name}")
         for path in source.iterdir():
             if path.is_file():
@@ -224,7 +234,7 @@ def is_outdated(recording: Recording) -> bool:
 
 @pytest.mark.slow
 def test_every_format_is_recorded():
-    assert sorted(EXPECTED) == list(range(formats.FORMAT + 1)), (
+    assert EXPECTED.keys() >= set(FORMATS), (
         "Record the new format with: python -m tools.record_format"
     )
 
@@ -239,7 +249,7 @@ def test_a_recorded_format_is_never_overwritten(tmp_path):
 def test_the_tool_records_everything_that_the_newest_format_has(tmp_path):
     recorded.record(tmp_path / "new")
     entries = json.loads((tmp_path / "new" / "expected.json").read_text())
-    assert entries.keys() >= EXPECTED[max(EXPECTED)].keys()
+    assert entries.keys() >= EXPECTED[FORMATS[-1]].keys()
 
 
 # -- reading ---------------------------------------------------------------------------------------
@@ -270,7 +280,7 @@ def test_stored_spec_runs_again_with_the_same_numbers(recording):
     again = folder_facts("again")
     assert again.keys() == recording.results.keys()
     has_new_defaults = recording.precedes_a(formats.NewDefault)
-    if recording.format > 0 and not has_new_defaults and not is_outdated(recording):
+    if not recording.is_oldest and not has_new_defaults and not is_outdated(recording):
         for name, stored in recording.results.items():
             assert not differences(numbers_of(stored), again[name], ROUNDING)
 
@@ -290,7 +300,7 @@ def test_saved_baseline_can_be_paired_with_a_new_run(recording):
         assert list(stored.info["trace_hash"]) == list(new.info["trace_hash"])
 
 
-@for_each("trace", in_ci=EXPECTED)
+@for_each("trace", in_ci=FORMATS)
 def test_trace_loads_and_replays(recording):
     trace = decentral.Trace.load("trace.npz")
     assert not differences(recording.expected["trace"], recorded.trace_facts(trace))
@@ -312,7 +322,7 @@ def test_live_run_can_be_verified(recording):
     assert "gossip" in verdict
 
 
-@for_each("meta", in_ci=EXPECTED)
+@for_each("meta", in_ci=FORMATS)
 def test_meta_parameters_load_unchanged(recording):
     path = f"{recording.name}/meta_parameters.npz"
     with np.load(path) as arrays:
@@ -346,7 +356,7 @@ def continue_work(
         Whether the call had to reuse the stored work, which the caller then checks.
     """
     folder = recording.name
-    if recording.format == 0:
+    if recording.is_oldest:
         assert_nothing_is_lost(recording, call)
         return False
     if is_outdated(recording):
@@ -387,12 +397,12 @@ def assert_only_the_rest_was_computed(recording: Recording, evaluations: list) -
         assert not evaluations
         return
     (new,) = folder_facts(recording.name).values()
-    (uninterrupted,) = Recording(recording.format, recording.expected["spec"]).results.values()
+    (uninterrupted,) = Recording(recording.release, recording.expected["spec"]).results.values()
     assert 0 < len(evaluations) < len(new["metrics"]["loss"][0])
     assert not differences(uninterrupted["model"], new["model"], ROUNDING)
 
 
-@for_each("run", "grown", "interrupted", without=REMOVED_SETTING, in_ci=EXPECTED)
+@for_each("run", "grown", "interrupted", without=REMOVED_SETTING, in_ci=FORMATS)
 def test_repeated_run_reuses_the_stored_work(recording):
     evaluations = []
     options = {"out": recording.name, "plot": False, "callback": evaluations.append}
@@ -400,7 +410,7 @@ def test_repeated_run_reuses_the_stored_work(recording):
         assert_only_the_rest_was_computed(recording, evaluations)
 
 
-@for_each("interrupted", in_ci=EXPECTED)
+@for_each("interrupted", in_ci=FORMATS)
 def test_interrupted_run_resumes_from_its_checkpoint(recording):
     evaluations = []
     options = {"plot": False, "callback": evaluations.append}
@@ -441,7 +451,7 @@ def test_saved_result_continues_in_python(recording):
     try:
         longer = recorded.simulate(LATER_STOP_S, resume_from=stored)
     except InvalidInput:
-        if recording.format > 0 and not is_outdated(recording):
+        if not recording.is_oldest and not is_outdated(recording):
             raise
     else:
         assert begins_with(result_facts(longer), *recording.results.values())
@@ -454,7 +464,7 @@ def test_interrupted_meta_training_resumes(recording):
     try:
         command("resume", folder)
     except RuntimeError:
-        if recording.format > 0:
+        if not recording.is_oldest:
             raise
         assert contents(folder) == before
         return
