@@ -36,6 +36,7 @@ from decentral.experiment.input_files import require_same_inputs
 from decentral.experiment.spec import validate
 from decentral.problem import Problem
 from decentral.protocol.defaults import describe_protocol
+from decentral.results.faults import faults_of
 from decentral.results.stored_methods import StoredMethod
 from decentral.simulation.descriptions import Description
 from decentral.simulation.fingerprint import tree_hash
@@ -78,6 +79,8 @@ class Recognizer:
         manifest = stored.run.manifest
         changed = self.differences(identity, stored)
         repairs = repairs_since(manifest.revision, identity.settings)
+        if not changed:
+            repairs += [fault.value for fault in faults_of(stored, identity.settings)]
         if repairs or not changed:
             return " and ".join(repairs)
         if changed == ["events"] and not manifest.is_of_this_version:
@@ -177,7 +180,7 @@ def _identity_of(experiment: Experiment, name: str) -> CallIdentity:
 
 def _has_run(stored: StoredMethod, setup: Setup) -> bool:
     """Return whether the final state of a method without settings is that of a built-in one."""
-    summary = stored.run.finished_algorithms.get(stored.name)
+    summary = stored.summary
     if not (summary and setup.protocol and stored.final_states):
         return False
     arrays = read_checkpoint(stored.final_states[0].file)

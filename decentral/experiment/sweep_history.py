@@ -119,7 +119,7 @@ class SweepHistory:
         """Yield the items of ``earlier``, which has the stored runs that are not listed."""
         for call in self._calls:
             runs = [
-                {key: entry[key] for key in ("id", "set", "group")}
+                {key: entry[key] for key in ("id", "set", "group", "donors") if key in entry}
                 for entry in call["runs"]
                 if entry["id"] not in listed_ids and self.folder_of(entry["id"]).is_dir()
             ]

@@ -135,8 +135,15 @@ def write_neutral_halves(tables: Table) -> None:
 def write_kept_row_numbers(tables: Table) -> None:
     """Keep the columns that number the rows of a CSV table."""
     problem = _table(tables.get("problem"))
-    if "csv" in (problem.get("kind"), problem.get("data")) and "exclude" not in problem:
+    if "exclude" not in problem and may_number_rows(problem):
+        problem["exclude"] = []
+
+
+def may_number_rows(problem: Table) -> bool:
+    """Return whether a problem's CSV table has a column, not excluded, with a name such as id."""
+    if "csv" in (problem.get("kind"), problem.get("data")):
         with contextlib.suppress(InvalidInput):  # A result also opens without its table.
             _, header = next(read_rows(problem.get("path", ""), "problem.path", content="samples"))
-            if any(not words or words & _ROW_NUMBER_WORDS for words in map(header_words, header)):
-                problem["exclude"] = []
+            names = [name for name in header if name not in problem.get("exclude", ())]
+            return any(not words or words & _ROW_NUMBER_WORDS for words in map(header_words, names))
+    return False
