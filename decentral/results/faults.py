@@ -135,8 +135,7 @@ def _has_unequal_time_units(method: StoredMethod, settings: Settings) -> bool:
     is_flowing = str(settings.get("algorithm")).lower() in ("a2cid2", "continuized", "dadao")
     if not is_flowing and "algorithm.code" not in settings:
         return False
-    has_graph_per_seed = settings.get("graph") not in (None, "Topology", "DirectedTopology")
-    may_differ = has_graph_per_seed and settings.get("cluster") is not None
+    may_differ = _has_graph_per_seed(settings) and settings.get("cluster") is not None
     if may_differ and method.search and len(method.extent.tuning_seeds) > 1:
         return True  # The events of trials are not stored.
     if len(method.run.manifest.seeds) < 2:
@@ -146,6 +145,38 @@ def _has_unequal_time_units(method: StoredMethod, settings: Settings) -> bool:
         header = files.read_arrays(file, "trace", folders.INTACT, only=["header"])["header"]
         return len({seed.get("unit_s") for seed in json.loads(str(header))["replicas"]}) > 1
     return may_differ
+
+
+def _has_graph_per_seed(settings: Settings) -> bool:
+    return settings.get("graph") not in (None, "Topology", "DirectedTopology")
+
+
+def _may_count_on_first_graph(method: StoredMethod, settings: Settings) -> bool:
+    # The graph sets the mixing steps per round, and the attempts that a download needs.
+    of_seeds = method.summary.get("hyper_parameters")
+    if isinstance(of_seeds, list) and len({repr(each.get("mixings")) for each in of_seeds}) > 1:
+        return True
+    has_downloads = bool(method.summary.get("counts", {}).get("copy"))
+    has_own_losses = settings.get("cluster.links.line_loss", "0 items") != "0 items"
+    return has_downloads and has_own_losses and _has_graph_per_seed(settings)
+
+
+def _may_run_first_problem(method: StoredMethod, settings: Settings) -> bool:
+    # Only a problem with the user's code has the numbers of its program among its settings.
+    if method.summary.get("executor") != "batched" or not settings.get("problem.numbers"):
+        return False
+    sweep = StoredSweep(method.run.path)
+    varies_seed = sweep.may_vary(lambda key, _: key in ("seed", "seeds"))
+    return varies_seed and sweep.may_differ_from_first(method, _have_other_programs)
+
+
+def _have_other_programs(method: StoredMethod, other: StoredMethod) -> bool:
+    def differs(name: str) -> bool:
+        return method.identity.settings.get(name) != other.identity.settings.get(name)
+
+    # The hash notices every change of the program, but it also covers the data.
+    has_other_hash = method.identity.hashes.get("problem") != other.identity.hashes.get("problem")
+    return differs("problem.numbers") or (has_other_hash and not differs("problem.data"))
 
 
 def _has_unlisted_times(method: StoredMethod, settings: Settings) -> bool:
@@ -177,4 +208,6 @@ _EVIDENCE: dict[Fault, Callable[[StoredMethod, Settings], bool]] = {
     Fault.UNLISTED_TIMES: _has_unlisted_times,
     Fault.IGNORED_MESSAGE_BITS: _has_other_message_bits,
     Fault.ROW_NUMBERS: _may_have_row_numbers,
+    Fault.FIRST_GRAPH: _may_count_on_first_graph,
+    Fault.FIRST_PROBLEM: _may_run_first_problem,
 }

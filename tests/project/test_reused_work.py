@@ -39,8 +39,12 @@ WRONG = {
     "grown_message_bits": (Fault.IGNORED_MESSAGE_BITS, r"gossip"),
     "row_numbers": (Fault.ROW_NUMBERS, r"gossip"),
     "grown_row_numbers": (Fault.ROW_NUMBERS, r"gossip"),
+    "rounds": (Fault.FIRST_GRAPH, r"msda"),
+    "problem_code": (Fault.FIRST_PROBLEM, r"seed = 1"),
 }
 """The fault of each folder, and a pattern for the names of its wrong results."""
+ONLY_LOADED = ("saved_time_units", "problem_code")
+"""The folders that do not describe their whole call."""
 WITH_SPEC = [
     f"{path.parent.name}/{name}"
     for path in sorted(STORED.glob("*/expected.json"))
@@ -138,7 +142,7 @@ def test_loading_warns_of_exactly_the_wrong_results(name):
 @pytest.mark.sample(
     "sequential", "grown_sequential", "quorum", "listed_times", "message_bits", "grown_row_numbers"
 )
-@pytest.mark.parametrize("name", [name for name in WRONG if not name.startswith("saved")])
+@pytest.mark.parametrize("name", [name for name in WRONG if name not in ONLY_LOADED])
 def test_only_wrong_results_are_computed_again_and_they_are_kept(name):
     folder = copy_of(f"faults/{name}")
     fault, pattern = WRONG[name]
