@@ -32,8 +32,8 @@ from decentral.experiment.spec import load_spec
 N = 4
 
 
-def bowl(n: int, seed: int = 0, slope: float = 1.0):
-    """A user's problem, whose precision follows JAX's x64 mode and whose code follows the seed."""
+def bowl(n: int, seed: int = 0, slope: float = 1.0, per_seed: float = 0.0):
+    """A user's problem, whose precision follows JAX's x64 mode and whose code may follow the seed."""
 
     class Bowl(decentral.Problem):
         n_workers = n
@@ -43,7 +43,7 @@ def bowl(n: int, seed: int = 0, slope: float = 1.0):
             return jnp.ones(2)
 
         def loss(self, params, worker):
-            return slope / (1 + seed) * jnp.sum((params - self.optimum) ** 2) / 2
+            return (slope + per_seed * seed) * jnp.sum((params - self.optimum) ** 2) / 2
 
     return Bowl()
 
@@ -160,7 +160,7 @@ OTHER_KEYS = {
     "cluster.hardware.devices_per_worker": [1, 2],
     "cluster.hardware.device": ["H100-SXM5", "A100-SXM4-80GB"],
 }
-NOT_VARIED = {"n", "dtype", "path", "precision", "time_unit", "round_s"}
+NOT_VARIED = {"n", "dtype", "path", "precision", "time_unit", "round_s", "per_seed"}
 
 
 @dataclasses.dataclass
@@ -233,7 +233,7 @@ def _with_random_key(spec: dict, rng: random.Random) -> Variation:
     method = spec["algorithm"][0]
     tables = {METHOD: ("algorithm", method["kind"])}
     tables |= {name: (name, spec[name]["kind"]) for name in ("problem", "topology")}
-    if "protocol" in method:
+    if "kind" in method.get("protocol", ()):
         tables[f"{METHOD}.protocol"] = "protocol", method["protocol"]["kind"]
     keys = {
         prefix: {f"{prefix}.{name}": values for name, values in _keys_of(*table).items()}
@@ -259,6 +259,8 @@ def random_variation(kind: str, rng: random.Random) -> Variation:
         if rng.random() < 0.2:
             unit, steps = rng.choice([("gradients", 48), ("budget", 1)])
             method["optimizer"]["schedule"] = {"kind": "cosine", "steps": steps, "unit": unit}
+    if kind == "demo":  # It has no default learning rate.
+        method["outer_optimizer"] = {"kind": "sgd", "learning_rate": 0.02}
     short = {"local_steps": 2, "fragments": 2, "accumulate": 2, "buffer": 2, "delay": 0}
     method |= {name: value for name, value in short.items() if name in arguments}
     if rng.random() < 0.85:
@@ -268,6 +270,8 @@ def random_variation(kind: str, rng: random.Random) -> Variation:
         problem = MLP | {"hidden": [3, 5, 3]}
         graph = {"kind": "pipelines", "n": N, "stages": rng.choice([2, 4])}
     cluster = rng.choice(CLUSTERS)
+    if kind == "continuized":  # It needs conjugates, and gradients that take no time.
+        problem, cluster = QUADRATIC, None
     executor = rng.choice(["auto", "batched", "batched", "sequential"])
     spec = spec_of(method, problem, graph, cluster, executor=executor)
     if rng.random() < 0.5 and "model" not in (cluster or {}):

@@ -78,7 +78,10 @@ DIRECTED = {
         ),
     ),
     "x64": ("sweep", Variation(spec_of(GOSSIP, BOWL), RATE, [0.1, 0.2], has_x64=True)),
-    "code of the seeds": ("sweep", Variation(spec_of(GOSSIP, BOWL), "seed", [0, 1])),
+    "code of the seeds": (
+        "sweep",
+        Variation(spec_of(GOSSIP, BOWL | {"per_seed": 1.0}), "seed", [0, 1]),
+    ),
     "batched time units": (
         "seeds another_seed",
         of_seeds(spec_of(A2CID2, topology=NETWORKS, executor="batched")),
