@@ -32,20 +32,24 @@ from decentral.experiment.spec import load_spec
 N = 4
 
 
+class Bowl(decentral.Problem):
+    """A user's problem, whose precision follows JAX's x64 mode."""
+
+    def __init__(self, n: int, slope: float) -> None:
+        self.n_workers = n
+        self.slope = slope
+        self.optimum = jnp.asarray(np.array([0.1, 0.7]))
+
+    def initial(self, key):
+        return jnp.ones(2)
+
+    def loss(self, params, worker):
+        return self.slope * jnp.sum((params - self.optimum) ** 2) / 2
+
+
 def bowl(n: int, seed: int = 0, slope: float = 1.0, per_seed: float = 0.0):
-    """A user's problem, whose precision follows JAX's x64 mode and whose code may follow the seed."""
-
-    class Bowl(decentral.Problem):
-        n_workers = n
-        optimum = jnp.asarray(np.array([0.1, 0.7]))
-
-        def initial(self, key):
-            return jnp.ones(2)
-
-        def loss(self, params, worker):
-            return (slope + per_seed * seed) * jnp.sum((params - self.optimum) ** 2) / 2
-
-    return Bowl()
+    """A bowl whose code follows the seed, unless ``per_seed`` is 0."""
+    return Bowl(n, slope + per_seed * seed)
 
 
 def torch_network(n: int, batch_size: int = 4):
@@ -371,7 +375,12 @@ class Routes:
             self.plain(variation.at(value), 1)
         out = next(self._folders)
         tune = {"algorithm": grid, "seeds": [0], "metric": metric}
-        self._run(variation.spec | {"tune": tune, "seed": 1}, out)
+        try:
+            self._run(variation.spec | {"tune": tune, "seed": 1}, out)
+        except decentral.InvalidInput as error:
+            if error.name.startswith("tune."):  # A search refuses a setting without effect.
+                return
+            raise
         trials = json.loads((out / "tuning.json").read_text())["algorithms"]["m"]["trials"]
         for value, trial, plain in zip(variation.values, trials, plains, strict=True):
             final = {metric: np.array(trial["final"], float), "model": plain["model"]}
