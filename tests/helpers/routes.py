@@ -318,8 +318,9 @@ class Routes:
         self._plain_runs: dict[str, Arrays] = {}
         self._last_spec = variation.at(variation.values[-1]) | {"seed": 0}
 
-    def _run(self, spec: dict, out: Path | None = None) -> decentral.Comparison:
-        return decentral.run(spec, out=out, plot=False, progress=False)
+    def _run(self, spec: dict, out: Path) -> decentral.Comparison:
+        # Work is reused from a PyTorch model only with resume.
+        return decentral.run(spec, out=out, resume=True, plot=False, progress=False)
 
     def plain(self, spec: dict, seed: int | None = None) -> Arrays:
         """Return the arrays of a run with one setting and one seed."""
@@ -352,7 +353,7 @@ class Routes:
         last_seeds = [spec.get("seed", 0) + seeds - 1 for spec in specs]
         plains = list(map(self.plain, specs, last_seeds))
         axes = {variation.key: variation.values}
-        sweep = decentral.sweep(variation.spec | {"seeds": seeds}, axes, out=out)
+        sweep = decentral.sweep(variation.spec | {"seeds": seeds}, axes, out=out, resume=True)
         # Values that describe the same run share it.
         runs = sweep.runs * len(specs) if len(sweep.runs) == 1 else sweep.runs
         for value, run, seed, plain in zip(variation.values, runs, last_seeds, plains, strict=True):
