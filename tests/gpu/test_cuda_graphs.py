@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import decentral
-from tests.gpu.comparison import MARKS, gpu, has_gpu, on, relative_difference
+from tests.gpu.comparison import gpu, has_gpu, on, relative_difference
 from tests.gpu.workloads import simulate
 
 torch = pytest.importorskip("torch")
@@ -15,7 +15,7 @@ cuda_graphs = pytest.importorskip("decentral.model.torch_models.cuda_graphs")
 checkpoint = pytest.importorskip("torch.utils.checkpoint").checkpoint
 emulate_graphs = pytest.importorskip("tests.gpu.emulated_graphs").emulate_graphs
 nn = torch.nn
-pytestmark = MARKS
+pytestmark = pytest.mark.slow
 
 SETTINGS = {"temperature": 1.0}
 
@@ -134,6 +134,7 @@ def train(function):
     return simulate(problem, "a2cid2", stop=24.0, callback=cool)
 
 
+@pytest.mark.filterwarnings("default")
 @pytest.mark.sample(
     *("dropout", "edited_by_a_callback", "python_random", "own_generator", "counter", "branch")
 )
