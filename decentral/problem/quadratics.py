@@ -14,7 +14,6 @@ import numpy as np
 from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul, to_device
-from decentral._internal.placement import on_host
 from decentral._internal.progress import tracked
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
@@ -68,7 +67,6 @@ class Quadratic(Problem):
     validation: None = None
 
     @classmethod
-    @on_host()
     def of(
         cls,
         matrices: np.ndarray,
