@@ -92,7 +92,7 @@ DIRECTED = {
     ),
     "mixing steps of the seeds": (
         "seeds",
-        of_seeds(spec_of({"kind": "msda"}, topology=RANDOM_GRAPH)),
+        of_seeds(spec_of({"kind": "msda"}, topology=RANDOM_GRAPH | {"n": 8})),
     ),
     "downloads of the seeds": (
         "seeds",
