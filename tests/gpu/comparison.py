@@ -104,5 +104,6 @@ def assert_devices_agree(
 ) -> decentral.Result:
     """Run on both devices, compare the results, and return that of the GPU."""
     actual = on(gpu(), compute)
+    assert actual.info["device"].startswith(gpu().platform)
     assert_agree(actual, on(cpu(), compute), limit, report)
     return actual

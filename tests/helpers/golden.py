@@ -787,6 +787,7 @@ def reported_values(result: Result) -> dict[str, Any]:
     # The cells give every setting a value, also where a protocol has no use for it.
     warnings = [message for message in result.warnings if " is not used: " not in message]
     facts.pop("warnings", None)
+    del facts["device"]
     has_float32_draws = isinstance(result.algorithm, StageAlgorithm)
     names = (
         ["gradients", "updates", "messages", "bytes"]
