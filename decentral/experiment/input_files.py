@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from decentral._internal import files
-from decentral._internal.config.plugins import code_of, needed
+from decentral._internal.config.plugins import code_of, named_in, needed
 from decentral.cluster.loading.cluster_files import read_cluster
 from decentral.cluster.loading.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
@@ -24,7 +24,7 @@ _BLOCKS = 1024
 _BLOCK_BYTES = 2**14
 
 
-def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
+def input_hashes(tables: Mapping[str, Any], *, with_folders: bool = True) -> dict[str, str]:
     """Return the SHA-256 of every existing file that a string in the spec names, by path."""
     # Names and imports are not input files, even if a file happens to have the same name.
     settings = {key: value for key, value in tables.items() if key not in ("name", "import")}
@@ -41,19 +41,24 @@ def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
                 # The new key is arbitrary, because all strings in the settings are
                 # searched for paths.
                 settings[f"files of {table}"] = read_cluster(path).paths
-    return hashes_under("", settings)
+    return hashes_under("", settings, with_folders=with_folders)
 
 
-def large_file_times(tables: Mapping[str, Any]) -> list[int]:
+def large_file_times(tables: Mapping[str, Any], *, with_folders: bool = True) -> list[int]:
     """Return the modification times, in nanoseconds, of a spec's files that are only sampled."""
-    statuses = map(os.stat, input_hashes(tables))
+    statuses = map(os.stat, input_hashes(tables, with_folders=with_folders))
     return [status.st_mtime_ns for status in statuses if status.st_size > HASHED_BYTES]
 
 
 class InputFiles(NamedTuple):
-    """The state of a spec's input files, and of the user's code as this process has imported it."""
+    """The state of a spec's input files, and of the user's code as this process has imported it.
+
+    A folder may also hold logs, and the user's code may write to its paths. If such files stopped a
+    run, it might never finish, so only ``all_hashes`` includes them.
+    """
 
     tables: Mapping[str, Any]
+    all_hashes: Mapping[str, str]
     hashes: Mapping[str, str]
     large_times_ns: list[int]
     code: list[str]
@@ -61,7 +66,10 @@ class InputFiles(NamedTuple):
     @classmethod
     def of(cls, tables: Mapping[str, Any]) -> InputFiles:
         """Return the present state."""
-        return cls(tables, input_hashes(tables), large_file_times(tables), code_of(tables))
+        built_in = {key: table for key, table in tables.items() if not named_in({key: table})}
+        hashes = input_hashes(built_in, with_folders=False)
+        times_ns = large_file_times(built_in, with_folders=False)
+        return cls(tables, input_hashes(tables), hashes, times_ns, code_of(tables))
 
     def edited(self) -> list[str]:
         """Return the files or modules that have been changed, added or removed since."""
@@ -74,10 +82,10 @@ class InputFiles(NamedTuple):
         return [path for path in now.hashes if os.path.getsize(path) > HASHED_BYTES]
 
 
-def hashes_under(key: str, value: Any) -> dict[str, str]:
+def hashes_under(key: str, value: Any, *, with_folders: bool = True) -> dict[str, str]:
     """Hash the files that a setting names, and those that its TOML files name in turn."""
     hashes: dict[str, str] = {}
-    pending = list(_paths(key, value))
+    pending = list(_paths(key, value, with_folders))
     while pending:
         path = pending.pop(0)
         if path in hashes:
@@ -89,7 +97,7 @@ def hashes_under(key: str, value: Any) -> dict[str, str]:
             # The code that uses the file reports what is wrong with it.
             with contextlib.suppress(InvalidInput):
                 # A file's top-level name is a title, not a path.
-                pending += _paths("", files.read_toml(path, "spec") | {"name": None})
+                pending += _paths("", files.read_toml(path, "spec") | {"name": None}, with_folders)
     return hashes
 
 
@@ -108,25 +116,27 @@ def _differing(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
     return sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
 
 
-def _paths(key: str, value: Any) -> Iterator[str]:
-    """Yield the existing files in a setting, including those directly inside a folder.
+def _paths(key: str, value: Any, with_folders: bool) -> Iterator[str]:
+    """Yield the existing files in a setting, and optionally those directly inside a folder.
 
     ``key`` is the name of the setting. It helps to decide whether a string is meant as a path.
     """
     if isinstance(value, Mapping) and not is_graph(value):
         # An embedded graph no longer needs its file.
         for item_key, item in value.items():
-            yield from _paths(str(item_key), item)
+            yield from _paths(str(item_key), item, with_folders)
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _paths(key, item)
+            yield from _paths(key, item, with_folders)
     elif isinstance(value, str) and key != "kind":
         if os.path.isfile(value):
             yield value
         # A word such as "digits" is not a path merely because a folder has that name.
         elif (
-            key.endswith(("path", "dir", "directory", "folder")) or "/" in value
-        ) and os.path.isdir(value):
+            with_folders
+            and (key.endswith(("path", "dir", "directory", "folder")) or "/" in value)
+            and os.path.isdir(value)
+        ):
             visible_entries = (
                 os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != "."
             )

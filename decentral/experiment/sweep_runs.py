@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
+import jax
+
 from decentral._internal.config.grid import Point
 from decentral._internal.config.plugins import named_in
 from decentral.cluster import MeasuredTime
@@ -13,7 +15,7 @@ from decentral.experiment.batch import stored_work
 from decentral.experiment.extents import as_begun
 from decentral.experiment.hashing import hash_of, source_hash
 from decentral.experiment.identity import identities_of
-from decentral.experiment.input_files import large_file_times
+from decentral.experiment.input_files import input_hashes, large_file_times
 from decentral.experiment.reuse import Reuse
 from decentral.experiment.reused_results import has_current_scores
 from decentral.experiment.spec import Spec, validate
@@ -53,8 +55,14 @@ def located(spec: Spec, point: Point, history: SweepHistory, cache: Cache) -> Lo
     causes = []
     if status == "finished":
         manifest = Manifest.read(folder)
-        if manifest.identities and not manifest.is_of_this_version:
-            _, causes = _work_in(spec, run_id, history, cache).descriptions()
+        # A file may have changed after the id was derived, and have been restored since.
+        has_same_files = {*manifest.input_hashes.values()} == {
+            *input_hashes(spec.as_dict()).values()
+        }
+        if manifest.identities and not (manifest.is_of_this_version and has_same_files):
+            # As within one version, a run with the right id counts in either mode of JAX.
+            with jax.enable_x64(manifest.flags.get("x64") is True):
+                _, causes = _work_in(spec, run_id, history, cache).descriptions()
         if causes:
             status = "outdated"
         elif named_in(spec.as_dict()):
