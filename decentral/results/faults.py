@@ -21,6 +21,7 @@ from decentral.results.stored_methods import StoredMethod
 from decentral.storage import folder as folders
 from decentral.storage import formats, old_defaults
 from decentral.storage.formats import Fault
+from decentral.topology.graphs import TOPOLOGIES
 
 Settings = Mapping[str, Any]
 _ROW_NUMBERS_NOTE = "left out as row numbers"
@@ -135,7 +136,7 @@ def _has_unequal_time_units(method: StoredMethod, settings: Settings) -> bool:
     is_flowing = str(settings.get("algorithm")).lower() in ("a2cid2", "continuized", "dadao")
     if not is_flowing and "algorithm.code" not in settings:
         return False
-    may_differ = _has_graph_per_seed(settings) and settings.get("cluster") is not None
+    may_differ = _may_have_speeds_per_seed(settings)
     if may_differ and method.search and len(method.extent.tuning_seeds) > 1:
         return True  # The events of trials are not stored.
     if len(method.run.manifest.seeds) < 2:
@@ -145,6 +146,15 @@ def _has_unequal_time_units(method: StoredMethod, settings: Settings) -> bool:
         header = files.read_arrays(file, "trace", folders.INTACT, only=["header"])["header"]
         return len({seed.get("unit_s") for seed in json.loads(str(header))["replicas"]}) > 1
     return may_differ
+
+
+def _may_have_speeds_per_seed(settings: Settings) -> bool:
+    # A built-in family draws only edges. A network with speeds lists one for each worker.
+    family = TOPOLOGIES.get(str(settings.get("graph.0.name")))
+    is_built_in = family is not None and family.__module__.startswith("decentral.")
+    has_only_edges = is_built_in and settings.get("cluster.speeds") == "1 items"
+    has_cluster = settings.get("cluster") is not None
+    return _has_graph_per_seed(settings) and has_cluster and not has_only_edges
 
 
 def _has_graph_per_seed(settings: Settings) -> bool:
@@ -166,8 +176,11 @@ def _may_run_first_problem(method: StoredMethod, settings: Settings) -> bool:
     if method.summary.get("executor") != "batched" or not settings.get("problem.numbers"):
         return False
     sweep = StoredSweep(method.run.path)
-    varies_seed = sweep.may_vary(lambda key, _: key in ("seed", "seeds"))
-    return varies_seed and sweep.may_differ_from_first(method, _have_other_programs)
+    return sweep.may_vary(_is_seed) and sweep.may_differ_from_first(method, _have_other_programs)
+
+
+def _is_seed(key: str, value: Any) -> bool:
+    return key in ("seed", "seeds")
 
 
 def _have_other_programs(method: StoredMethod, other: StoredMethod) -> bool:

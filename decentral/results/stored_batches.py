@@ -26,19 +26,16 @@ class StoredSweep:
 
     def __init__(self, run_path: Path) -> None:
         self._runs = _without_backup(run_path).parent
+        self._text = b""
         self._entries: Mapping[str, dict[str, Any]] = {}
         if self._runs.name == "runs" and sweep_record.is_sweep(self._runs.parent):
-            text = (self._runs.parent / sweep_record.FILE).read_bytes()
-            entries = _entries_of(self._runs.parent, text)
+            self._text = (self._runs.parent / sweep_record.FILE).read_bytes()
+            entries = _entries_of(self._runs.parent, self._text)
             self._entries = entries if _without_backup(run_path).name in entries else {}
 
     def may_vary(self, matters: Callable[[str, Any], Any]) -> bool:
         """Return whether the points may differ in a key and a value for which a test holds."""
-        points = [entry["set"] for entry in self._entries.values()]
-        keys = set().union(*points)
-        varied = {key for key in keys if len({repr(point.get(key)) for point in points}) > 1}
-        settings = [(key, point[key]) for point in points for key in varied & point.keys()]
-        return not points or any(matters(key, value) for key, value in settings)
+        return not self._entries or _varies(self._runs.parent, self._text, matters)
 
     def may_differ_from_first(self, method: StoredMethod, differ: Differ) -> bool:
         """Return whether a seed of a finished method may stem from a batch whose first run differs.
@@ -122,6 +119,15 @@ def _entries_of(folder: Path, text: bytes) -> dict[str, dict[str, Any]]:
             point["versions"].append(run["id"])
             entries.setdefault(run["id"], run | point)
     return entries
+
+
+@functools.lru_cache(maxsize=4)
+def _varies(folder: Path, text: bytes, matters: Callable[[str, Any], Any]) -> bool:
+    """Search a sweep's points once for all runs, since loading would otherwise be quadratic."""
+    points = [entry["set"] for entry in _entries_of(folder, text).values()]
+    keys = set().union(*points)
+    varied = {key for key in keys if len({repr(point.get(key)) for point in points}) > 1}
+    return any(matters(key, point[key]) for point in points for key in varied & point.keys())
 
 
 def _may_have_supplied(other: StoredMethod, method: StoredMethod, seeds: set[int]) -> bool:

@@ -18,6 +18,8 @@ import numpy as np
 import pytest
 
 import decentral
+from decentral.results import faults, stored_batches
+from decentral.results.stored_methods import readable_methods
 from decentral.storage import sweep_record
 from decentral.storage.formats import Fault
 from decentral.storage.manifest import Manifest
@@ -160,6 +162,40 @@ def test_only_wrong_results_are_computed_again_and_they_are_kept(name):
 
     repeat_call(folder, folder)
     assert computations(folder) == after
+
+
+def test_a_finished_sweep_is_reused_in_x64_mode():
+    folder = copy_of("faults/sequential")
+    before = computations(folder)
+    _, pattern = WRONG["sequential"]
+    with jax.enable_x64(True):
+        repeat_call(folder, folder)
+    after = computations(folder)
+    changed = {name for name in before if after[name] != before[name]}
+    assert changed == {name for name in before if re.search(pattern, name)}
+
+
+def test_loading_searches_the_points_of_a_sweep_once():
+    folder = copy_of("faults/sequential")
+    stored_batches._varies.cache_clear()
+    decentral.load(folder)
+    searches = stored_batches._varies.cache_info()
+    assert searches.misses == 1
+    assert searches.hits
+
+
+def test_only_networks_give_the_trials_of_a_search_unequal_time_units():
+    method = readable_methods(STORED / "faults" / "time_units")[0]
+    networks = dict(method.identity.settings)
+    one_speed = {"cluster.speeds": "1 items"}
+    family = {"graph.0.name": "erdos_renyi"}
+    for changes, expected in (
+        ({}, True),
+        (one_speed, True),
+        (family, True),
+        (one_speed | family, False),
+    ):
+        assert faults._may_have_speeds_per_seed(networks | changes) == expected
 
 
 @pytest.mark.xslow
