@@ -124,6 +124,6 @@ SMALL_MODELS = {
     "mnist_4": _perceptron(28, 128, 32, workers=4, gradients=1000),
     "mnist_32": _perceptron(28, 128, 32, workers=32, gradients=1000),
 }
-"""The workloads that may be faster on the CPU."""
+"""The workloads on either side of the size from which a run uses the GPU by default."""
 
 WORKLOADS = MODELS | SMALL_MODELS

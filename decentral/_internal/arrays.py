@@ -192,12 +192,6 @@ def default_platform() -> str:
     return jax.default_backend() if chosen is None else default_device().platform
 
 
-def device_name() -> str:
-    """Return the default device as ``"cpu"``, or with its model as in ``"gpu: NVIDIA H200"``."""
-    device = default_device()
-    return "cpu" if device.platform == "cpu" else f"{device.platform}: {device.device_kind}"
-
-
 DATA_SHARE = 0.25
 """The share of a device's memory that copies of the data may take."""
 

@@ -50,6 +50,7 @@ NAMES = {
     # Clusters that name devices or a model.
     "cost.trust": ("evidence_of",),
     "workload.config": ("read_model",),
+    "workload.of_problem": ("product_flops",),
     "workload.step.layout": ("Layout",),
     "workload.step.worker": ("Performance",),
     "workload.timing": ("ModeledSteps", "with_gradient_time"),

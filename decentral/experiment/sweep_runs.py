@@ -77,7 +77,9 @@ def run_id_of(spec: Spec, cache: Cache) -> tuple[str, str]:
     has_own_code = bool(named_in(spec.as_dict()))
     if has_own_code and not measures_time(spec):
         with spec.precision(), collected_warnings():
-            identities = identities_of(spec.experiment(cache)).values()
+            experiment = spec.experiment(cache)
+            with experiment.on_device():
+                identities = identities_of(experiment).values()
         # Two points remain two runs even if a setting has no effect.
         text = repr((source_hash(spec, with_code=False), [each.hashes for each in identities]))
         reason = max(identity.unchecked_reason for identity in identities)

@@ -14,6 +14,7 @@ import jax
 from jax.typing import DTypeLike
 
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, MissingExtra
 from decentral.model.jax_models.adapter import JaxModel
@@ -33,6 +34,7 @@ def _adapter(framework: str, caller: str, part: str = "adapter") -> ModuleType:
 
 
 @within_call()
+@on_host()
 def from_loss(
     loss: Callable,
     params: PyTree | Callable[[jax.Array], PyTree],

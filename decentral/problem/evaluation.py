@@ -21,6 +21,7 @@ from jax.typing import DTypeLike
 from decentral._internal.arrays import tree_stack
 from decentral._internal.memoization import cached_per_call
 from decentral._internal.metrics import better_direction
+from decentral._internal.placement import on_default_device
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 
@@ -105,6 +106,7 @@ class ObjectiveEvaluator(Evaluator):
         self._of_seeds = _seeds_program(problems[0], len(distinct), gradient_norm)
         self._of_mean = _model_program(problems[0], gradient_norm)
         self._of_worker = _model_program(problems[0], False)
+        self._data_of: dict[Any, tuple[PyTree, PyTree]] = {}
 
     def of_seeds(self, models, shards, *, is_traced=False):
         metrics = self._of_seeds(models, shards, self._held_out, self._optimal_value)
@@ -113,8 +115,10 @@ class ObjectiveEvaluator(Evaluator):
     def of_model(self, seed, params, state, device, *, is_worker):
         problem = self.problems[seed]
         evaluate = self._of_worker if is_worker else self._of_mean
-        held_out = problem.held_out(with_test=self.with_test)
-        return evaluate(problem.device_shards, held_out, params, problem.optimal_value).as_dict()
+        if problem not in self._data_of:
+            data = problem.device_shards, problem.held_out(with_test=self.with_test)
+            self._data_of[problem] = on_default_device(data)
+        return evaluate(*self._data_of[problem], params, problem.optimal_value).as_dict()
 
 
 def shortest_cycle(problems: Sequence[Any]) -> Sequence[Any]:
@@ -132,6 +136,7 @@ def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: DTypeLike | None 
     """
     if any(item is None for item in items):
         return None
+    items = on_default_device(list(items))
     cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
     return tree_stack(cast) if per_seed else cast[0]
 

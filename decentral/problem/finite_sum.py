@@ -17,6 +17,7 @@ from jax.typing import DTypeLike
 
 from decentral._internal.arrays import is_floating, program_digest, shapes_from, tree_index
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
     Conflict,
@@ -340,6 +341,7 @@ class FiniteSum(Problem):
         return None if minimum is None else minimum.params
 
     @within_call()
+    @on_host()  # The cached optimum then does not depend on the device of its first reader.
     def _minimum(self, rates: np.ndarray) -> Minimum | None:
         # Unequal rates move the minimizer only a little, so the unweighted optimum is a
         # good starting point.
@@ -392,6 +394,7 @@ def present(values: jax.Array, count: jax.Array) -> jax.Array:
 
 @checks_keywords
 @within_call()
+@on_host()
 def from_sample_loss(
     loss: SampleValue,
     params: PyTree,

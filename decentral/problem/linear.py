@@ -15,6 +15,7 @@ from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords
 from decentral.problem.base import Weighting, starting_point
@@ -102,6 +103,7 @@ def softmax_accuracy(params: jax.Array, sample: PyTree) -> jax.Array:
 
 
 @within_call()
+@on_host()
 def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any) -> FiniteSum:
     """Create a least-squares problem from each worker's features and targets.
 
@@ -134,6 +136,7 @@ def least_squares_from_arrays(features: Arrays, targets: Arrays, **options: Any)
 
 
 @within_call()
+@on_host()
 def logistic_from_arrays(
     features: Arrays, labels: Arrays, *, l2: float = 1.0, **options: Any
 ) -> FiniteSum:
@@ -186,6 +189,7 @@ def logistic_from_arrays(
 
 
 @within_call()
+@on_host()
 def softmax_from_arrays(
     features: Arrays, labels: Arrays, *, classes: int, l2: float = 1e-3, **options: Any
 ) -> FiniteSum:

@@ -14,6 +14,7 @@ import numpy as np
 from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul, to_device
+from decentral._internal.placement import on_host
 from decentral._internal.progress import tracked
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
@@ -67,6 +68,7 @@ class Quadratic(Problem):
     validation: None = None
 
     @classmethod
+    @on_host()
     def of(
         cls,
         matrices: np.ndarray,

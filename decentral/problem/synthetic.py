@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral._internal.progress import tracked
 from decentral.errors import check_integer, checks_keywords
 from decentral.problem.base import Initial
@@ -15,6 +16,7 @@ from decentral.problem.linear import least_squares_from_arrays, logistic_from_ar
 
 @checks_keywords
 @within_call()
+@on_host()
 def least_squares(
     n: int,
     *,
@@ -81,6 +83,7 @@ def least_squares(
 
 @checks_keywords
 @within_call()
+@on_host()
 def logistic(
     n: int,
     *,

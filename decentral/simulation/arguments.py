@@ -16,6 +16,7 @@ from decentral._internal.config.overrides import table_of_name
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.errors import check_keys
+from decentral.executor.choice import on_device_for
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.results.record import Record
@@ -80,7 +81,8 @@ def workers_of(problem: Problem | Mapping | str) -> int | None:
 def as_problem(value: Problem | Mapping | str, seed: int, n: int) -> Problem:
     """Convert a problem's table. ``seed`` and ``n`` apply unless it has its own."""
     if isinstance(value, Problem):
-        value.refresh()
+        with on_device_for(value):  # A PyTorch model computes a trial gradient.
+            value.refresh()
         return value
     kind, arguments = split_table("problem", table_of_name(value), PROBLEMS)
     check_kind("problem", kind, PROBLEMS)

@@ -43,14 +43,14 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
     }
     if device:
-        facts["device"] = _device_entry()
+        facts["device"] = device_entry()
     if ranks.count() > 1:
         facts["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
     return facts | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
 
 
-def _device_entry() -> dict[str, Any]:
+def device_entry() -> dict[str, Any]:
     """Describe JAX's default device, on which a run that starts now is computed."""
     import jax
 

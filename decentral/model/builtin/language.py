@@ -10,6 +10,7 @@ import numpy as np
 
 from decentral._internal import files
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral.data.builtin import reject_second_test_set
 from decentral.data.shards import PARTITIONS
 from decentral.data.splits import Subset, training_size, without_test_size
@@ -26,6 +27,7 @@ _TOKEN_SUFFIXES = (".bin", ".npy")
 
 @checks_keywords
 @within_call()
+@on_host()
 def language_model(
     n: int,
     *,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 from decentral._internal.calls import within_call
+from decentral._internal.placement import on_host
 from decentral.data.builtin import PixelScaling, labeled, markov
 from decentral.data.partitions import OMITTED_ALPHA, OMITTED_PARTITION, PartitionKind
 from decentral.errors import check_integer, checks_keywords
@@ -22,6 +23,7 @@ from decentral.problem.sampling import Sampling
 
 @checks_keywords
 @within_call()
+@on_host()
 def mlp(
     n: int,
     *,
@@ -154,6 +156,7 @@ def mlp(
 
 @checks_keywords
 @within_call()
+@on_host()
 def transformer(
     n: int,
     *,
@@ -287,6 +290,7 @@ def transformer(
 
 @checks_keywords
 @within_call()
+@on_host()
 def moe(
     n: int,
     *,

@@ -12,6 +12,7 @@ import numpy as np
 from decentral._internal import files
 from decentral._internal.calls import within_call
 from decentral._internal.config.kinds import build_from_table
+from decentral._internal.placement import on_host
 from decentral._internal.values import is_path
 from decentral.data import partitions
 from decentral.data.builtin import reject_second_test_set
@@ -70,6 +71,7 @@ NETWORKS = {
 
 @checks_keywords
 @within_call()
+@on_host()
 def image_classifier(
     n: int,
     *,
