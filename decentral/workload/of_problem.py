@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr
 
 from decentral._internal.arrays import shapes_from
+from decentral._internal.fused_kernels import without_fused_kernels
 from decentral.errors import InvalidInput, warn
 from decentral.executor.memory import parameters_of
 from decentral.model.flops import Operations, count_operations, gradient_operations
@@ -266,6 +267,7 @@ def _agrees(model: Transformer, measured: Measured) -> bool:
     return bool(has_same_flops and has_same_size)
 
 
+@without_fused_kernels()
 def _traced(problem: Problem, oracle: Callable) -> tuple[Jaxpr, list[bool]]:
     """Return the jaxpr of a problem's gradient, and which of its inputs hold data."""
     params = shapes_from(problem.initial)

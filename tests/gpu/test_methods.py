@@ -69,13 +69,24 @@ def test_a_network_in_bfloat16(network, report):
 
 @pytest.mark.xslow
 @pytest.mark.parametrize("executor", EXECUTORS)
-def test_the_transformer_in_bfloat16(executor, report):
+@pytest.mark.parametrize("method", ["diloco", "all_reduce"])
+def test_the_transformer_in_bfloat16(method, executor, report):
     def compute():
-        # cuDNN has kernels of attention for heads of 16 channels.
+        # A GPU fuses the attention of such heads and sequences.
         problem = decentral.problem.language_model(
-            4, width=32, heads=2, layers=1, batch_size=4, eval_samples=8, compute_dtype="bfloat16"
+            4,
+            sequence_length=128,
+            width=32,
+            heads=2,
+            layers=1,
+            batch_size=2,
+            eval_samples=8,
+            compute_dtype="bfloat16",
         )
-        return simulate(problem, "diloco", executor=executor)
+        # The simulated times follow from the FLOPs, which the fused kernel must not hide.
+        cluster = {"hardware": {"device": "H200"}}
+        stop = decentral.StopAtGradients(48)
+        return simulate(problem, method, executor=executor, cluster=cluster, stop=stop)
 
     losses = assert_devices_agree(compute, BFLOAT16, report).metrics["validation_loss"][0]
     assert losses[-1] < losses[0]

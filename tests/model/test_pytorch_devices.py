@@ -72,12 +72,18 @@ def test_a_module_on_a_gpu_is_not_trained_on_the_cpu():
         Problem.from_torch(module, DATA, n=2)
 
 
-def test_the_gpu_is_current_during_a_computation_and_idle_after_it(cuda):
+def test_pytorch_computes_on_the_stream_of_jax_without_waiting(cuda, monkeypatch):
+    shared, own = mock.Mock(), cuda.current_stream.return_value
+    monkeypatch.setattr(torch_devices, "_stream_of_jax", lambda device: shared)
     with torch_devices.borrowed(CPU) as target:
         cuda.device.assert_called_once_with(target)
         cuda.device.return_value.__enter__.assert_called_once()
-        cuda.synchronize.assert_not_called()
-    cuda.synchronize.assert_called_once_with(target)
+        cuda.stream.assert_called_once_with(shared)
+        cuda.stream.return_value.__enter__.assert_called_once()
+        shared.wait_stream.assert_called_once_with(own)
+        own.wait_stream.assert_not_called()
+    own.wait_stream.assert_called_once_with(shared)
+    cuda.synchronize.assert_not_called()
 
 
 def test_preallocation_is_reported_unless_it_was_requested(monkeypatch):

@@ -17,6 +17,7 @@ from jax.extend.random import define_prng_impl, threefry_prng_impl
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from decentral._internal.arrays import is_inexact, zero_if_weightless
+from decentral._internal.fused_kernels import without_fused_kernels
 from decentral._internal.jaxpr.external import needed_equations, rewired
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.memoization import SameObject
@@ -97,6 +98,7 @@ class JaxStage(AbstractStage):
         with fresh_traces():
             return self._inverse(params, state, y, key)
 
+    @without_fused_kernels()
     def operations(self, params, state, x, input_gradient=True) -> Operations:
         def backward(params, state, x, key, cotangent):
             return self.backward(params, state, x, key, cotangent, 1.0)

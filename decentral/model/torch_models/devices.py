@@ -11,6 +11,7 @@ import jax
 import jax.core
 import numpy as np
 import torch
+from jax.experimental.buffer_callback import buffer_callback
 
 from decentral._internal import gpus
 from decentral._internal.arrays import default_device
@@ -70,25 +71,34 @@ def unreserved_bytes(device: jax.Device) -> float:
 def borrowed(device: jax.Device) -> Iterator[torch.device]:
     """Let PyTorch compute on a JAX device, after JAX's earlier work and before its later work.
 
-    Each framework reuses memory as soon as its own CUDA stream no longer needs it. Their streams
-    must therefore take turns, because PyTorch reads JAX's parameters and JAX reads
-    PyTorch's gradients.
+    Each framework reuses memory as soon as its own CUDA stream no longer needs it, although PyTorch
+    reads JAX's parameters and JAX reads PyTorch's gradients. PyTorch therefore launches its kernels
+    on JAX's stream, which orders them without making the host wait.
     """
     target = torch_device(device)
     if target.type != "cuda":
         yield target
         return
+    shared = _stream_of_jax(device)
     # PyTorch exports only tensors of the current device.
     with torch.cuda.device(target):
-        # Importing a new result makes PyTorch's stream wait for JAX's, without blocking the host.
-        with jax.core.eval_context():
-            torch.from_dlpack(-_zero_on(device))
+        own = torch.cuda.current_stream()
+        # The user's loss may read tensors that were computed on PyTorch's own stream.
+        shared.wait_stream(own)
         try:
-            yield target
+            with torch.cuda.stream(shared):
+                yield target
         finally:
-            torch.cuda.synchronize(target)
+            own.wait_stream(shared)
 
 
 @cache
-def _zero_on(device: jax.Device) -> jax.Array:
-    return jax.device_put(np.zeros(1, np.float32), device)
+def _stream_of_jax(device: jax.Device) -> torch.cuda.Stream:
+    """Return the stream on which JAX computes, which it tells only to a callback."""
+    addresses = []
+    ask = buffer_callback(
+        lambda context, *_: addresses.append(context.stream), jax.ShapeDtypeStruct((1,), np.float32)
+    )
+    with jax.core.eval_context(), jax.disable_jit(False):
+        jax.jit(ask)(jax.device_put(np.zeros(1, np.float32), device)).block_until_ready()
+    return torch.cuda.ExternalStream(addresses[0], torch_device(device))

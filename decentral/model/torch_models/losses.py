@@ -40,7 +40,8 @@ class _CrossEntropies(TorchFunctionMode):
 
     Attributes:
         denominator: The total weight by which the calls with a mean have divided, or None if
-            there were none.
+            there were none. Like ``labeled``, it may be a tensor, whose value a GPU has yet to
+            compute.
         sizes: The number of labels of each call, including ignored ones.
         labeled: The number of labels that are not ignored.
         correct: The number of correct predictions, if ``with_scores`` is set.
@@ -50,9 +51,9 @@ class _CrossEntropies(TorchFunctionMode):
     def __init__(self, *, with_scores: bool) -> None:
         super().__init__()
         self._with_scores = with_scores
-        self.denominator: float | None = None
+        self.denominator: torch.Tensor | float | None = None
         self.sizes: list[int] = []
-        self.labeled = 0
+        self.labeled: torch.Tensor | int = 0
         self.correct = 0
         self.nats = 0.0
 
@@ -73,8 +74,8 @@ class _CrossEntropies(TorchFunctionMode):
             return
         labels = labels.long()
         is_labeled = labels != call["ignore_index"]
-        n_labeled = int(is_labeled.sum())
-        self.labeled += n_labeled
+        n_labeled = is_labeled.sum()
+        self.labeled = self.labeled + n_labeled
         self.sizes.append(labels.numel())
         if call["reduction"] == "mean":
             # With class weights, PyTorch divides by the summed weights of the labels instead
@@ -84,7 +85,8 @@ class _CrossEntropies(TorchFunctionMode):
                 if call["weight"] is None
                 else call["weight"].detach()[labels[is_labeled]].sum()
             )
-            self.denominator = (self.denominator or 0.0) + float(weight)
+            earlier = 0.0 if self.denominator is None else self.denominator
+            self.denominator = earlier + weight.double()
         if self._with_scores:
             logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
             class_axis = min(1, logits.ndim - 1)  # A single sample has no batch axis.
@@ -105,9 +107,9 @@ class _CrossEntropies(TorchFunctionMode):
         if not self.sizes or (len(self.sizes) > 1 and sum(self.sizes) > positions):
             return {}
         sums = {"accuracy": self.correct, LOG_PERPLEXITY: self.nats}
+        labeled = int(self.labeled)
         return {
-            name: WeightedMean(total / max(self.labeled, 1), self.labeled)
-            for name, total in sums.items()
+            name: WeightedMean(total / max(labeled, 1), labeled) for name, total in sums.items()
         }
 
 

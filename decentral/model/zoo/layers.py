@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.fused_kernels import may_use_fused_kernels
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice
 from decentral.model.zoo.precision import PRECISIONS, product
@@ -43,6 +44,10 @@ MOMENTUM = 0.1
 """The weight of a new batch in the running statistics of BatchNorm, as in PyTorch."""
 MOST_ONE_HOT_ROWS = 128
 """The largest embedding table that is read by a matrix product instead of by indexing."""
+FEWEST_FUSED_TOKENS = 128
+"""The length from which the scores of attention outweigh its inputs, and a GPU fuses it."""
+FUSED_HEAD_SIZES = range(8, 129, 8)
+"""The sizes of a head for which cuDNN has fused attention on all GPUs that have any."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -303,6 +308,18 @@ def attended(scores: jax.Array, mixed: jax.Array, heads: int) -> jax.Array:
     weights = jax.nn.softmax(jnp.where(past, scores, -jnp.inf))
     values = _by_head(mixed, heads)[2]
     return jnp.einsum("...hqk,...khd->...qhd", weights, values).reshape(*mixed.shape[:-1], -1)
+
+
+def fused_attention(mixed: jax.Array, heads: int, power: float) -> jax.Array | None:
+    """Return :func:`attended` without storing the scores, or None if no kernel can do that."""
+    tokens, head_size = mixed.shape[-2], mixed.shape[-1] // (3 * heads)
+    has_kernel = mixed.dtype == jnp.bfloat16 and head_size in FUSED_HEAD_SIZES
+    if not (has_kernel and tokens >= FEWEST_FUSED_TOKENS and may_use_fused_kernels()):
+        return None
+    values = jax.nn.dot_product_attention(
+        *_by_head(mixed, heads), scale=head_size**power, is_causal=True, implementation="cudnn"
+    )
+    return values.reshape(*mixed.shape[:-1], -1)
 
 
 def _by_head(mixed: jax.Array, heads: int) -> list[jax.Array]:

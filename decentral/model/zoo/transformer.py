@@ -16,6 +16,7 @@ from decentral.model.zoo.layers import (
     attention_scores,
     dropout,
     embedding,
+    fused_attention,
     layer_norm,
     neutral,
     normal_arrays,
@@ -223,11 +224,11 @@ class CausalTransformer(Network):
         # µP divides the scores by the head size instead of its square root.
         head_size_exponent = -1.0 if self.is_mup else -0.5
         scores = attention_scores(qkv, self.heads, head_size_exponent)
-        values = (
-            attended(at_least_float32(scores), qkv, self.heads)
-            .reshape(tokens.shape)
-            .astype(x.dtype)
-        )
+        # With the fused kernel, the compiler drops the scores unless they are observed.
+        values = fused_attention(qkv, self.heads, head_size_exponent)
+        if values is None:
+            values = attended(at_least_float32(scores), qkv, self.heads)
+        values = values.reshape(tokens.shape).astype(x.dtype)
         attention = dropout(linear.apply(params["out"], values), self.dropout, key)
         normalized = layer_norm(params["norm_2"], tokens + attention)
         if self.experts is None:
