@@ -64,7 +64,7 @@ def run_job(name: str, contestant: str) -> None:
     module, options = CONTESTANTS[contestant]
     workload = WORKLOADS[name] if gpu() else WORKLOADS[name].tiny()
     stopwatch: Stopwatch = importlib.import_module(f"on_gpu.{module}").measure(workload, **options)
-    print(json.dumps(stopwatch.timing()))
+    print(json.dumps(stopwatch.timing()), flush=True)
 
 
 def contestants_of(name: str) -> list[str]:

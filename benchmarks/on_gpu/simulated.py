@@ -10,6 +10,8 @@ from on_gpu.turns import Stopwatch
 from on_gpu.workloads import LOCAL_STEPS, Workload
 
 GRAPHS = {"fedavg": "star", "diloco": "complete"}
+RUN_GRADIENTS = 64_000
+"""The length of the run, which affects the choice of an executor. Only its start is computed."""
 
 
 def jax_problem(workload: Workload, folder: Path) -> decentral.Problem:
@@ -63,7 +65,7 @@ def _token_file(workload: Workload, folder: Path) -> str:
     return str(path)
 
 
-def measure(workload: Workload, framework: str, executor: str = "auto") -> Stopwatch:
+def measure(workload: Workload, framework: str) -> Stopwatch:
     """Time the sections between the evaluations of a run on a cluster with latencies."""
     stopwatch = Stopwatch()
     counts = [0.0]
@@ -72,12 +74,15 @@ def measure(workload: Workload, framework: str, executor: str = "auto") -> Stopw
         if evaluation.record:
             counts.append(float(evaluation.metrics["gradients"][0]))
             stopwatch.lap(counts[-1] - counts[-2])
+        if evaluation.record == Stopwatch.SECTIONS:
+            raise decentral.StopRun
 
     algorithm = {"kind": workload.method, "optimizer": workload.optimizer}
     if workload.method in ("fedavg", "diloco"):
         algorithm["local_steps"] = LOCAL_STEPS
     if workload.method == "fedavg":
         algorithm["clients"] = workload.sampled_clients
+    sections = RUN_GRADIENTS // workload.gradients
     compute = {"kind": "log_normal", "mean_s": 1.0, "sigma": 0.1}
     with tempfile.TemporaryDirectory() as folder:
         build = torch_problem if framework == "torch" else jax_problem
@@ -86,9 +91,8 @@ def measure(workload: Workload, framework: str, executor: str = "auto") -> Stopw
             GRAPHS.get(workload.method, "ring"),
             algorithm,
             cluster=decentral.Cluster(compute=compute, links=decentral.Links(latency_s=0.02)),
-            stop=decentral.StopAtGradients(Stopwatch.SECTIONS * workload.gradients),
-            record=decentral.Record(count=Stopwatch.SECTIONS, evaluate=False, final="none"),
-            executor=executor,
+            stop=decentral.StopAtGradients(sections * workload.gradients),
+            record=decentral.Record(count=sections, evaluate=False, final="none"),
             callback=lap,
             progress=False,
         )

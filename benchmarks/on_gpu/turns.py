@@ -32,8 +32,12 @@ def race(commands: Sequence[Sequence[str]]) -> Iterator[Timing | None]:
     jobs = [subprocess.Popen(command, **pipes) for command in commands]
     are_ready = [f"{_READY}\n" in job.stdout for job in jobs]
     for job, is_ready in zip(jobs, are_ready, strict=True):
-        output, _ = job.communicate("\n" if is_ready else None)
-        yield None if job.returncode else Timing(*json.loads(output.splitlines()[-1]))
+        if is_ready:
+            print(file=job.stdin, flush=True)
+        line = job.stdout.readline()
+        job.kill()  # A regular exit takes longer than the measurement.
+        job.communicate()
+        yield Timing(*json.loads(line)) if line else None
 
 
 class Stopwatch:

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr
 
 from decentral._internal.arrays import shapes_from
-from decentral._internal.fused_kernels import without_fused_kernels
+from decentral._internal.gpu_code import without_fused_kernels
 from decentral.errors import InvalidInput, warn
 from decentral.executor.memory import parameters_of
 from decentral.model.flops import Operations, count_operations, gradient_operations

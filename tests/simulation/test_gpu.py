@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
+from unittest import mock
 
 import jax
 import numpy as np
@@ -12,9 +14,14 @@ import pytest
 
 import decentral
 from decentral import topology
+from decentral._internal.arrays import DATA_SHARE
+from decentral._internal.gpu_code import WITH_CONVOLUTION_GRAPHS, WITHOUT_CUDA_GRAPHS
 from decentral.executor.batched.waves import group_step
+from decentral.executor.memory import activation_bytes
+from decentral.model.zoo import resnet
 from decentral.problem import Quadratic
 from decentral.simulation.api import prepare
+from decentral.simulation.inputs import setup_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
 from tests.helpers.errors import raises_invalid
@@ -113,3 +120,59 @@ def test_the_benchmark_prints_a_row_without_a_gpu(workload, columns):
     _, *cells = done.stdout.splitlines()[-1].strip("| ").split(" | ")
     assert len(cells) == columns - 1
     assert float(cells[0].split()[0].replace(",", "")) > 0
+
+
+def small_resnet(n, **options):
+    rng = np.random.default_rng(0)
+    data = rng.normal(size=(96 * n, 8, 8, 3)).astype(np.float32), rng.integers(3, size=96 * n)
+    network = {"kind": "resnet18", "widths": [4, 8], "blocks_per_group": 1}
+    return decentral.problem.image_classifier(n, network=network, data=data, **options)
+
+
+@pytest.mark.slow
+def test_a_gpu_computes_a_small_resnet_on_many_workers_in_waves(monkeypatch):
+    many, few = (small_resnet(n, batch_size=64) for n in (16, 8))
+
+    def executor(problem, algorithm):
+        return setup_of(problem, "ring", algorithm, stop=5000.0).executor
+
+    assert executor(many, decentral.DPSGD(0.1)) == "sequential"
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    assert executor(many, decentral.DPSGD(0.1)) == "batched"
+    assert executor(many, decentral.Gossip(0.1)) == "batched"
+    assert executor(few, decentral.Gossip(0.1)) == "sequential"
+    # Nothing would limit the memory of these.
+    assert executor(many, decentral.SGD(0.1)) == "sequential"
+    statistics = {"bytes_limit": 4 * many.copied_bytes + 2**20}
+    monkeypatch.setattr(type(jax.devices()[0]), "memory_stats", lambda self: statistics)
+    assert not many.untraceable_reason
+    assert executor(many, decentral.Gossip(0.1)) == "sequential"
+
+
+@pytest.mark.slow
+def test_waves_on_a_gpu_fit_their_activations_and_compute_the_same_resnet(monkeypatch):
+    def run():
+        return decentral.simulate(
+            small_resnet(8, batch_size=64, dtype="float64"),
+            "ring",
+            decentral.DPSGD(0.1),
+            stop=2.0,
+            record=decentral.Record(count=1, evaluate=False),
+            executor="batched",
+        )
+
+    on_cpu = run()
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    gradient_bytes = activation_bytes(small_resnet(8, batch_size=64))
+    statistics = {"bytes_limit": 4 * gradient_bytes / DATA_SHARE}
+    monkeypatch.setattr(type(jax.devices()[0]), "memory_stats", lambda self: statistics)
+    with mock.patch.object(resnet, "convolution", wraps=resnet.convolution) as as_product:
+        on_gpu = run()
+    assert as_product.called
+    assert max(on_gpu.info["waves"]["widths"]) == 4
+    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-12), on_gpu.model(), on_cpu.model())
+
+
+@pytest.mark.parametrize("options", [WITH_CONVOLUTION_GRAPHS, WITHOUT_CUDA_GRAPHS])
+def test_xla_knows_the_options_for_a_gpu(options):
+    assert jax.jit(lambda x: x + 1).lower(1.0).compile(options)(1.0) == 2

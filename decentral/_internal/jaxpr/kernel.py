@@ -6,7 +6,7 @@ The sequential executor uses this record to compute and copy only the arrays tha
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -68,6 +68,7 @@ class Kernel:
         *arguments: The shapes and dtypes of its arguments.
         cut: Whether to remove the function's external calls. Their results and arguments then
             follow the function's own inputs and outputs.
+        gpu_options: Further options of the compiler for a GPU.
 
     Attributes:
         cuts: The external calls that were removed, in the order in which they must run.
@@ -80,7 +81,14 @@ class Kernel:
         effect_inputs: The set of inputs that side effects, such as ``jax.debug.print``, depend on.
     """
 
-    def __init__(self, function: Callable, *arguments: Any, cut: bool = False) -> None:
+    def __init__(
+        self,
+        function: Callable,
+        *arguments: Any,
+        cut: bool = False,
+        gpu_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._gpu_options = gpu_options or {}
         with unobserved():
             closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(
                 *arguments
@@ -226,9 +234,10 @@ class Kernel:
             is_tiny = all(
                 shape.size <= _TINY_SIZE and not is_inexact(shape) for shape in call.output_shapes
             )
-            call.executables[device] = jitted.lower(*shapes).compile(
-                QUICK_COMPILATION if is_tiny else None
-            )
+            options = QUICK_COMPILATION if is_tiny else {}
+            if device.platform == "gpu":
+                options = {**options, **self._gpu_options}
+            call.executables[device] = jitted.lower(*shapes).compile(options or None)
             analysis = call.executables[device].memory_analysis()
             call.temporary_bytes[device] = 0 if analysis is None else analysis.temp_size_in_bytes
         return call.executables[device]

@@ -22,6 +22,7 @@ from jax.interpreters import mlir
 from jax.tree_util import PyTreeDef
 
 from decentral._internal.arrays import default_platform, is_key
+from decentral._internal.gpu_code import WITHOUT_CUDA_GRAPHS
 from decentral._internal.pytrees import PyTree
 
 LARGEST_BUFFER_SIZE = 2**25
@@ -253,7 +254,7 @@ def _split(buffer: jax.Array, *, shapes: Sequence[tuple[int, ...]]) -> list[jax.
     return [lax.reshape(piece, shape) for piece, shape in zip(pieces, shapes, strict=True)]
 
 
-_compiled_split = jax.jit(_split, static_argnames="shapes")
+_compiled_split = jax.jit(_split, static_argnames="shapes", compiler_options=WITHOUT_CUDA_GRAPHS)
 
 
 def _split_eagerly(buffer: jax.Array, *, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:

@@ -17,7 +17,7 @@ from jax.extend.random import define_prng_impl, threefry_prng_impl
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from decentral._internal.arrays import is_inexact, zero_if_weightless
-from decentral._internal.fused_kernels import without_fused_kernels
+from decentral._internal.gpu_code import without_fused_kernels
 from decentral._internal.jaxpr.external import needed_equations, rewired
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.memoization import SameObject

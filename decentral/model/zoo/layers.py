@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.fused_kernels import may_use_fused_kernels
+from decentral._internal.gpu_code import may_use_fused_kernels
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice
 from decentral.model.zoo.precision import PRECISIONS, product

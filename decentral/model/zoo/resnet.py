@@ -7,10 +7,18 @@ import math
 
 import jax
 
+from decentral._internal.gpu_code import is_tracing_waves
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, check_integer
 from decentral.model.zoo.convnet import MOST_BLOCKS, MOST_CHANNELS
-from decentral.model.zoo.layers import batch_norm, dense, initial_statistics, neutral, normal_arrays
+from decentral.model.zoo.layers import (
+    batch_norm,
+    convolution,
+    dense,
+    initial_statistics,
+    neutral,
+    normal_arrays,
+)
 from decentral.model.zoo.network import (
     Block,
     Network,
@@ -150,13 +158,15 @@ def _layer(
     key: jax.Array | None,
     stride: int = 1,
 ) -> tuple[jax.Array, PyTree]:
-    # XLA's own convolution uses cuDNN on a GPU. It is also the faster one on a CPU, unless
-    # workers are batched.
-    border = len(kernel["weight"]) // 2
-    layout = ("NHWC", "HWIO", "NHWC")
-    x = jax.lax.conv_general_dilated(
-        x, kernel["weight"], (stride, stride), [(border, border)] * 2, dimension_numbers=layout
-    )
+    if is_tracing_waves():
+        # Under vmap, XLA's own convolution becomes a grouped one, which takes 1.7 times as long.
+        x = convolution({"weight": kernel["weight"]}, x, stride)
+    else:
+        border = len(kernel["weight"]) // 2
+        layout = ("NHWC", "HWIO", "NHWC")
+        x = jax.lax.conv_general_dilated(
+            x, kernel["weight"], (stride, stride), [(border, border)] * 2, dimension_numbers=layout
+        )
     return batch_norm(norm, state, x + kernel.get("bias", 0), training=key is not None)
 
 
