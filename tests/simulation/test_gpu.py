@@ -150,6 +150,7 @@ def test_a_gpu_computes_a_small_resnet_on_many_workers_in_waves(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*computes in float64")
 def test_waves_on_a_gpu_fit_their_activations_and_compute_the_same_resnet(monkeypatch):
     def run():
         return decentral.simulate(
