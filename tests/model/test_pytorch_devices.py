@@ -21,6 +21,7 @@ from tests.helpers.errors import raises_invalid, warns_with
 torch = pytest.importorskip("torch")
 torch_devices = pytest.importorskip("decentral.model.torch_models.devices")
 Profile = pytest.importorskip("decentral.model.torch_models.profile").Profile
+observed_loss = pytest.importorskip("decentral.model.torch_models.losses").observed_loss
 nn = torch.nn
 pytestmark = pytest.mark.slow
 
@@ -84,6 +85,14 @@ def test_pytorch_computes_on_the_stream_of_jax_without_waiting(cuda, monkeypatch
         own.wait_stream.assert_not_called()
     own.wait_stream.assert_called_once_with(shared)
     cuda.synchronize.assert_not_called()
+
+
+def test_a_cpu_adds_up_the_weight_of_a_loss_without_operators():
+    """They would take time, and change the digest by which stored runs know their problem."""
+    logits, labels = torch.zeros(3, 2), torch.tensor([0, 1, -100])
+    loss = observed_loss(lambda: nn.functional.cross_entropy(logits, labels))
+    assert type(loss.weight) is float
+    assert loss.weight == 2
 
 
 def test_preallocation_is_reported_unless_it_was_requested(monkeypatch):

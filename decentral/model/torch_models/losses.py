@@ -74,19 +74,20 @@ class _CrossEntropies(TorchFunctionMode):
             return
         labels = labels.long()
         is_labeled = labels != call["ignore_index"]
-        n_labeled = is_labeled.sum()
+        # Reading a number would wait for a GPU, but is faster than further operators on a CPU.
+        n_labeled = is_labeled.sum() if labels.is_cuda else int(is_labeled.sum())
         self.labeled = self.labeled + n_labeled
         self.sizes.append(labels.numel())
         if call["reduction"] == "mean":
             # With class weights, PyTorch divides by the summed weights of the labels instead
             # of their number.
-            weight = (
+            weight: Any = (
                 n_labeled
                 if call["weight"] is None
                 else call["weight"].detach()[labels[is_labeled]].sum()
             )
             earlier = 0.0 if self.denominator is None else self.denominator
-            self.denominator = earlier + weight.double()
+            self.denominator = earlier + (weight.double() if labels.is_cuda else float(weight))
         if self._with_scores:
             logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
             class_axis = min(1, logits.ndim - 1)  # A single sample has no batch axis.
