@@ -1,5 +1,7 @@
 """A PyTorch gradient is replayed as a CUDA graph only if that changes nothing."""
 
+import contextlib
+import gc
 import random
 from unittest import mock
 
@@ -158,3 +160,50 @@ def test_a_replay_computes_what_the_python_code_does(function, monkeypatch, repo
     needs_gpu = function in (host_array, other_stream, forbidden_call)
     if IS_REPLAYED[function] is not None and (has_gpu() or not needs_gpu):
         assert (spy.call_count > 50) == IS_REPLAYED[function]
+
+
+def recorded(compute, inputs, monkeypatch):
+    """Return the recording of a computation on emulated graphs, or None if it is refused."""
+    emulate_graphs(monkeypatch)
+    recorder = cuda_graphs.Recorder()
+    recorder.record(compute, inputs)
+    return recorder._recording
+
+
+def test_the_code_may_reshape_its_batch_in_place(monkeypatch):
+    recording = recorded(lambda batch: [2 * batch[0].squeeze_()], [torch.ones(3, 1)], monkeypatch)
+    (output,) = recording.replay([torch.arange(3.0)[:, None]], seed=0)
+    assert output.tolist() == [0, 2, 4]
+
+
+def test_a_recording_keeps_the_tensors_that_its_kernels_read(monkeypatch):
+    mask = torch.ones(3)
+    recording = recorded(lambda batch: [mask * batch[0]], [torch.ones(3)], monkeypatch)
+    assert mask.data_ptr() in [tensor.data_ptr() for tensor in recording.constants]
+
+
+def test_a_recording_that_differs_from_its_rehearsal_is_refused(monkeypatch):
+    factors = iter([1.0, 1.1])
+    assert not recorded(lambda batch: [next(factors) * batch[0]], [torch.ones(3)], monkeypatch)
+
+
+def test_a_failed_capture_is_followed_by_one_that_succeeds(monkeypatch):
+    """Emulate PyTorch 2.11, which cleans up only if CUDA accepts the end of a capture."""
+    events = []
+
+    @contextlib.contextmanager
+    def capture(graph, pool=None, **options):
+        events.append("unsafe begin" if gc.isenabled() else "begin")
+        yield
+        if pool is not None:
+            raise RuntimeError("operation failed due to a previous error during capture")
+        events.append("end")
+
+    emulate_graphs(monkeypatch)
+    cuda_graphs.torch.cuda.graph = capture
+    monkeypatch.setattr(
+        cuda_graphs.compat, "end_allocation_to_pool", lambda *_: events.append("end of pool")
+    )
+    cuda_graphs.Recorder().record(lambda batch: [2 * batch[0]], [torch.ones(3)])
+    assert events == ["begin", "end of pool", "begin", "end"]
+    assert gc.isenabled()

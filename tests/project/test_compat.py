@@ -352,3 +352,15 @@ def test_torch_hook_dictionaries(torch):
         assert not has_hooks(owner), register
         with register(print):
             assert has_hooks(owner), register
+
+
+def test_torch_end_allocate_to_pool(monkeypatch, torch):
+    calls = []
+
+    def end(*arguments):
+        calls.append(arguments)
+        raise RuntimeError("endAllocatePool: not currently recording to mempool_id")
+
+    monkeypatch.setattr(torch.cuda.memory, "_cuda_endAllocateToPool", end)
+    compat.end_allocation_to_pool(0, (0, 1))
+    assert calls == [(0, (0, 1))]

@@ -8,6 +8,7 @@ Python object, and a *rehearsal* shows that it depends only on its tensors and t
 from __future__ import annotations
 
 import contextlib
+import gc
 import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -143,20 +144,23 @@ def _checked_recording(compute: Computation, inputs: list[torch.Tensor]) -> Reco
     device = inputs[0].device
     stream = torch.cuda.Stream(device)
     graph = torch.cuda.CUDAGraph()
+
+    def run() -> list[torch.Tensor]:
+        # The user's code may reshape its batch in place, or let it require a gradient.
+        return compute([tensor.detach() for tensor in inputs])
+
     torch.cuda.synchronize(device)
     with seeded(0, device):
         states = content_hash(global_states())
         try:
             with torch.cuda.stream(stream), _without_waiting(), _Operands() as operands:
-                expected = compute(inputs)
+                expected = run()
         finally:
             stream.synchronize()
         if content_hash(global_states()) != states:
             raise _NotRecordableError
-        # JAX's threads go on using CUDA meanwhile.
-        capture = torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local")
-        with capture, _without_waiting():
-            outputs = compute(inputs)
+        with _capturing(graph, stream, device), _without_waiting():
+            outputs = run()
     recording = Recording(graph, inputs, outputs, operands.earlier)
     # The graph lacks any kernel that an extension has launched on another stream.
     for actual, wanted in zip(recording.replay(inputs, seed=0), expected, strict=True):
@@ -164,6 +168,40 @@ def _checked_recording(compute: Computation, inputs: list[torch.Tensor]) -> Reco
         if not difference <= REPLAY_TOLERANCE * wanted.double().norm():
             raise _NotRecordableError
     return recording
+
+
+@contextlib.contextmanager
+def _capturing(
+    graph: torch.cuda.CUDAGraph, stream: torch.cuda.Stream, device: torch.device
+) -> Iterator[None]:
+    """Record a block's kernels in a graph, and leave PyTorch usable if CUDA refuses that."""
+    pool = torch.cuda.graph_pool_handle()
+    # JAX's threads go on using CUDA meanwhile.
+    options: dict[str, Any] = {"stream": stream, "capture_error_mode": "thread_local"}
+    # After a failure, torch.cuda.graph does not return to the previous stream.
+    with _without_collections(), torch.cuda.stream(stream):
+        try:
+            with torch.cuda.graph(graph, pool=pool, **options):
+                yield
+        except Exception:
+            # PyTorch 2.11 believes that the capture goes on. Its allocator then frees no memory,
+            # and its generator refuses to draw until another capture has ended.
+            compat.end_allocation_to_pool(device.index, pool)
+            with torch.cuda.graph(torch.cuda.CUDAGraph(), **options):
+                torch.zeros(1, device=device)
+            raise
+
+
+@contextlib.contextmanager
+def _without_collections() -> Iterator[None]:
+    """Pause the garbage collector, because destroying an old graph would spoil a capture."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @contextlib.contextmanager
