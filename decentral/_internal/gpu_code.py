@@ -31,7 +31,8 @@ _is_in_waves = jax.make_user_context(default_value=False)
 @contextlib.contextmanager
 def without_fused_kernels() -> Iterator[None]:
     """Trace without fused kernels, which hide their FLOPs and have no second derivative."""
-    with _is_allowed(False):
+    # A CPU has none, and another context would make it trace the model a second time.
+    with contextlib.nullcontext() if default_platform() == "cpu" else _is_allowed(False):
         yield
 
 

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import jax
@@ -14,11 +15,13 @@ import pytest
 
 import decentral
 from decentral import topology
+from decentral._internal import gpu_code
 from decentral._internal.arrays import DATA_SHARE
 from decentral._internal.gpu_code import WITH_CONVOLUTION_GRAPHS, WITHOUT_CUDA_GRAPHS
 from decentral.executor.batched.waves import group_step
+from decentral.executor.choice import GPU_BYTES_PER_PARAMETER
 from decentral.executor.memory import activation_bytes
-from decentral.model.zoo import resnet
+from decentral.model.zoo import layers, resnet
 from decentral.problem import Quadratic
 from decentral.simulation.api import prepare
 from decentral.simulation.inputs import setup_of
@@ -133,8 +136,8 @@ def small_resnet(n, **options):
 def test_a_gpu_computes_a_small_resnet_on_many_workers_in_waves(monkeypatch):
     many, few = (small_resnet(n, batch_size=64) for n in (16, 8))
 
-    def executor(problem, algorithm):
-        return setup_of(problem, "ring", algorithm, stop=5000.0).executor
+    def executor(problem, algorithm, **options):
+        return setup_of(problem, "ring", algorithm, stop=5000.0, **options).executor
 
     assert executor(many, decentral.DPSGD(0.1)) == "sequential"
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
@@ -147,6 +150,10 @@ def test_a_gpu_computes_a_small_resnet_on_many_workers_in_waves(monkeypatch):
     monkeypatch.setattr(type(jax.devices()[0]), "memory_stats", lambda self: statistics)
     assert not many.untraceable_reason
     assert executor(many, decentral.Gossip(0.1)) == "sequential"
+    # The states of one seed fit, but not those of two.
+    statistics["bytes_limit"] = 1.5 * GPU_BYTES_PER_PARAMETER * many.n_parameters * 16 / DATA_SHARE
+    assert executor(many, decentral.Gossip(0.1)) == "batched"
+    assert executor(many, decentral.Gossip(0.1), seeds=2) == "sequential"
 
 
 @pytest.mark.slow
@@ -177,3 +184,48 @@ def test_waves_on_a_gpu_fit_their_activations_and_compute_the_same_resnet(monkey
 @pytest.mark.parametrize("options", [WITH_CONVOLUTION_GRAPHS, WITHOUT_CUDA_GRAPHS])
 def test_xla_knows_the_options_for_a_gpu(options):
     assert jax.jit(lambda x: x + 1).lower(1.0).compile(options)(1.0) == 2
+
+
+def test_a_cpu_counts_flops_in_the_trace_that_it_has():
+    function = mock.Mock(wraps=lambda x: x)
+    jitted = jax.jit(lambda x: function(x))
+    jitted.trace(1.0)
+    with gpu_code.without_fused_kernels():
+        jitted.trace(1.0)
+    assert function.call_count == 1
+
+
+@pytest.mark.slow
+def test_fused_attention_stays_out_of_the_flops_and_off_the_cpu(monkeypatch):
+    def transformer():
+        return decentral.problem.language_model(
+            2, sequence_length=128, width=8, heads=1, layers=1, compute_dtype="bfloat16"
+        )
+
+    flops = transformer().gradient_flops
+    client = SimpleNamespace(platform_version="cuda 13000")
+    device = SimpleNamespace(client=client, compute_capability="9.0")
+    monkeypatch.setattr(gpu_code, "default_device", lambda: device)
+    monkeypatch.setattr(gpu_code, "default_platform", lambda: "gpu")
+    assert gpu_code.may_use_fused_kernels()
+    # Without cuDNN, tracing the fused kernel is an error.
+    problem = transformer()
+    assert problem.gradient_flops == flops
+    assert problem.working_bytes(jax.devices("cpu")[0]) > 0
+
+
+@pytest.mark.slow
+def test_fused_attention_gets_the_mask_and_the_scale_of_the_plain_one(monkeypatch):
+    attention = jax.nn.dot_product_attention
+    monkeypatch.setattr(layers, "may_use_fused_kernels", lambda: True)
+    monkeypatch.setattr(
+        jax.nn, "dot_product_attention", lambda *a, implementation, **k: attention(*a, **k)
+    )
+
+    @jax.jit
+    def both(mixed):
+        plain = layers.attended(layers.attention_scores(mixed, 2, -1.0), mixed, 2)
+        return layers.fused_attention(mixed, 2, -1.0), plain
+
+    mixed = np.random.default_rng(0).normal(size=(1, 128, 48)).astype(jax.numpy.bfloat16)
+    np.testing.assert_allclose(*np.array(both(mixed), np.float32), atol=0.03)
