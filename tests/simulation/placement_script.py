@@ -144,9 +144,18 @@ def pytorch(folder):
     x = np.random.default_rng(0).normal(size=(24, 2)).astype(np.float32)
     data = x, (x[:, 0] > 0).astype(np.int64)
     module = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
-    problem = decentral.Problem.from_torch(module, data, n=3, batch_size=4)
+    torch.cuda.is_available = lambda: False  # Such a PyTorch cannot read the arrays of a GPU.
     with without_gpu():
+        problem = decentral.Problem.from_torch(module, data, n=3, batch_size=4, stages=module)
         assert read(simulate(problem)) == "cpu"
+
+    def loss_for_gpu(module, batch):
+        assert default_device() == GPU
+        return module(batch[0]).square().mean()
+
+    problem = decentral.Problem.from_torch(module, data, loss_for_gpu, n=3, batch_size=4)
+    with choice.on_device_for(problem):
+        assert default_device() == GPU
 
 
 if __name__ == "__main__":
