@@ -25,7 +25,15 @@ from decentral._internal.untrusted import import_numba
 from decentral.errors import InvalidInput
 from tests.helpers.paths import ROOT
 
-PUBLIC_DESPITE_UNDERSCORE = {"_asdict", "_exit", "_fields", "_make", "_replace", "_thread"}
+PUBLIC_DESPITE_UNDERSCORE = {
+    "_asdict",
+    "_exit",
+    "_field_defaults",
+    "_fields",
+    "_make",
+    "_replace",
+    "_thread",
+}
 
 
 def is_private(name: str) -> bool:
