@@ -362,6 +362,7 @@ def test_torch_hook_dictionaries(torch):
             assert has_hooks(owner), register
 
 
+@pytest.mark.slow
 def test_torch_end_allocate_to_pool(monkeypatch, torch):
     calls = []
 
