@@ -23,7 +23,6 @@ from decentral.errors.exceptions import (
     ProtocolError,
     RunFailed,
     StopRun,
-    _restore_error,  # Earlier pickles name it here.
     attempt,
     described,
     is_passing_fault,

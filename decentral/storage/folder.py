@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import errno
 import fnmatch
 import itertools
 import json
@@ -320,11 +319,13 @@ def exclusive(
     """
     import filelock
 
-    path = no_link(folder / "checkpoint") / lock
+    path = no_link(no_link(folder / "checkpoint") / lock)
     # A lock that is only a marker file would outlive a job that another machine has killed.
     file_lock = filelock.FileLock(path, blocking=wait, fallback_to_soft=False)
-    try:
+    with files.blaming(folder, "DIR", "a writable folder", "Writing failed: {error}."):
         path.parent.mkdir(exist_ok=True)
+        path.touch()
+    try:
         file_lock.acquire()
     except filelock.Timeout:
         message = (
@@ -332,12 +333,8 @@ def exclusive(
             "finished, or stop it."
         )
         raise Conflict("DIR", message, str(folder)) from None
-    except OSError as error:
-        # Some network file systems have no locks.
-        if error.errno not in (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP):
-            raise InvalidInput(
-                "DIR", str(folder), "a writable folder", f"Writing failed: {error}."
-            ) from None
+    except OSError:
+        pass  # Some network file systems have no locks, and each has its own error for that.
     try:
         yield
     finally:

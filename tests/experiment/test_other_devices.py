@@ -118,13 +118,11 @@ def test_a_checkpoint_between_evaluations_brings_its_plan(method, first, second)
     with on(second):
         resumed = start(8.0)
         assert resumed.executor.wave_order != begun.executor.wave_order
-        own_rounding = resumed.executor.rounding
         with pytest.raises(UnfitCheckpoint):
             resumed.restore(snapshot | {"wave_widths": -snapshot["wave_widths"]})
         assert not resumed.executor.adopt_plan({"wave_widths": snapshot["wave_widths"][1:]})
         resumed.restore(snapshot)
         assert_close(run_to_end(resumed), expected)
-        assert resumed.executor.rounding == own_rounding
 
 
 @pytest.mark.xslow

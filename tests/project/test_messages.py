@@ -77,12 +77,6 @@ def test_a_missing_extra_says_how_to_install_it():
     assert str(error).endswith("which is not installed. Run: pip install 'decentral[notebooks]'")
 
 
-def test_an_error_that_was_pickled_when_the_errors_were_one_module_still_loads():
-    stored = pickle.dumps(InvalidInput("n", 12, "at most 2"), protocol=0)
-    error = pickle.loads(stored.replace(b"decentral.errors.exceptions", b"decentral.errors"))
-    assert (type(error), error.name) == (InvalidInput, "n")
-
-
 def test_the_keys_of_problems_survive_collecting_wrapping_and_pickling():
     """``names`` is read from the messages, so this test ties it to their template."""
 
