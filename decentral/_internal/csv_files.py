@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import io
 import itertools
 import math
 import os
@@ -45,6 +46,7 @@ def read_rows(
     content: Content = "measurements",
     fewest_columns: int = 1,
     names_in: Collection[str] = (),
+    most_lines: int | None = None,
 ) -> Iterator[Row]:
     """Yield the header, if there is one, and the other rows of a CSV file.
 
@@ -58,13 +60,19 @@ def read_rows(
             Samples also keep an index column, and only the memory limits their size.
         fewest_columns: The number of columns that are kept even if they are empty.
         names_in: The headers in lower case of columns in which "0,1" is a name, not a number.
+        most_lines: The number of lines after which the rest of the file is ignored.
 
     Raises:
         InvalidInput: The file is empty, has a row of units or of totals, or is no valid table.
     """
     with files.reading(file, key, "a CSV file") as opened:
         stream = files.BoundedText(opened, has_rows=True, is_data_set=content == "samples")
-        text = unicodedata.normalize("NFC", files.decode(stream.readall()))
+        if most_lines is None:
+            text = files.decode(stream.readall())
+        else:  # In UTF-16, this may cut the last character in half.
+            head = b"".join(itertools.islice(io.BufferedReader(stream), most_lines))
+            text = files.decode(head, "ignore")
+        text = unicodedata.normalize("NFC", text)
         lines = re.split(r"\r\n?|\n", text)
     del text
     if declared := re.fullmatch(r'"?sep=(.)"?\1*', lines[0], re.IGNORECASE):  # Excel's notation.
@@ -102,6 +110,12 @@ def read_rows(
         if len(cells) != n_columns and not is_ragged:
             raise uneven_row(file, key, (line, cells), (first_rows[0][0], n_columns))
         yield line, cells[start:]
+
+
+def read_header(file: str | os.PathLike, key: str) -> Cells:
+    """Return the first row of a table of samples, and read only the lines that decide its form."""
+    _, cells = next(read_rows(file, key, content="samples", most_lines=_SAMPLED_ROWS))
+    return cells
 
 
 def line_error(file: str | os.PathLike, key: str, line: int, predicate: str) -> Conflict:

@@ -40,6 +40,7 @@ from decentral.errors.run_warnings import (
     RestartWarning,
     RunWarning,
     collected_warnings,
+    renamed_warnings,
     warn,
     warning_kind,
     without_numbers,

@@ -116,3 +116,13 @@ def warning_kind(category: type[Warning]) -> str:
 def without_numbers(message: str) -> str:
     """Remove the numbers from a message, so that near-duplicate warnings become equal."""
     return re.sub(r"\d+(\.\d+)?(e[+-]?\d+)?", "", message)
+
+
+def renamed_warnings(info: Mapping[str, Any], old: str, new: str) -> dict[str, list[str]]:
+    """Return the entry ``warnings`` of a result that gets a new name, or ``{}`` if it stays."""
+    prefix = f"{old}: "
+    texts = [
+        f"{new}: {text.removeprefix(prefix)}" if text.startswith(prefix) else text
+        for text in info.get("warnings", ())
+    ]
+    return {"warnings": texts} if texts and new != old else {}

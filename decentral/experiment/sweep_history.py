@@ -9,17 +9,34 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral._internal import files
 from decentral._internal.config.grid import Point
 from decentral._internal.config.overrides import algorithm_names, algorithm_tables, changed
-from decentral.results.stored_methods import manifests_of
-from decentral.storage.sweep_record import status_of
+from decentral.experiment.study.identity.input_files import with_paths_from_here
+from decentral.storage import folder as folders
+from decentral.storage.formats import with_old_defaults
+from decentral.storage.methods import manifests_of
+from decentral.storage.sweep_record import FILE, read, status_of
 
-MAY_CHANGE = ("name", "import", "seed", "seeds", "stop", "algorithm", "protocol", "tune")
+MAY_CHANGE = ("name", "import", "seed", "seeds", "stop", "record", "algorithm", "protocol", "tune")
 """The keys in which the specs of a sweep's calls may differ. The others change only by points."""
+
+
+def current_record(folder: Path) -> dict[str, Any]:
+    """Return a sweep's record, whose specs mean here and now what they meant when it was stored."""
+    record = read(folder)
+    here = partial(with_paths_from_here, folder=folder, directory=record.get("working_directory"))
+    calls = []
+    with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
+        for call in (record, *record["earlier"]):
+            runs = [run | {"set": here(run["set"])} for run in call["runs"]]
+            call = {"source": here(call["source"]), "runs": runs}
+            calls.append(with_old_defaults(call, record.get("revision", 0)))
+    return record | calls[0] | {"earlier": calls[1:]}
 
 
 class StoredRun(NamedTuple):
@@ -77,7 +94,7 @@ class SweepHistory:
         index: dict[str, dict[str, str]] = {}
         for run_id, run in self.runs.items():
             if self.is_finished(run_id):
-                extent = key_of([run.tables.get(key) for key in ("seed", "seeds", "stop", "tune")])
+                extent = _extent_key(run.tables)
                 for method in method_keys(run.tables).values():
                     index.setdefault(method, {}).setdefault(extent, run_id)
         return index
@@ -96,18 +113,24 @@ class SweepHistory:
                 return [run_id]
         return []
 
-    def situation(self, point: Point, tables: Mapping[str, Any]) -> str:
+    def situation(self, entry: Mapping[str, Any], tables: Mapping[str, Any]) -> str:
         """Return a key that runs share if their specs show that they reuse the same work."""
         extents = {
             name: [*self._by_method.get(key, ())] for name, key in method_keys(tables).items()
         }
-        return key_of([bool(self.versions(point)), extents])
+        versions = [_extent_key(self.runs[run_id].tables) for run_id in self.versions(entry["set"])]
+        # Only the methods whose code and input files are unedited have a stand-in.
+        unedited = entry.get("stand_in", {}).get("methods")
+        return key_of([_extent_key(tables), versions, unedited, extents])
 
     def unchanged_methods(self, run_id: str, tables: Mapping[str, Any]) -> list[str]:
         """Return the methods of a run that a spec has too, apart from the seeds and the stop."""
         stored = self.runs[run_id].tables
-        searches = [{**each.get("tune", {}), "stop": None} for each in (stored, tables)]
-        if key_of(searches[0]) != key_of(searches[1]):
+        earlier, now = (
+            key_of([{**each.get("tune", {}), "stop": None}, each.get("record")])
+            for each in (stored, tables)
+        )
+        if earlier != now:
             return []
         return [
             name
@@ -127,8 +150,12 @@ class SweepHistory:
                 yield {"source": call["source"], "runs": runs}
 
 
+def _extent_key(tables: Mapping[str, Any]) -> str:
+    return key_of([tables.get(key) for key in ("seed", "seeds", "stop", "record", "tune")])
+
+
 def method_keys(tables: Mapping[str, Any]) -> dict[str, str]:
-    """Describe each method of a spec, without its name, its seeds, its stop and its search."""
+    """Describe each method of a spec, without its name, its seeds, stop, record and search."""
     shared = {key: table for key, table in tables.items() if key not in MAY_CHANGE}
     return {
         name: key_of([shared, tables.get("protocol"), table | {"name": None}])

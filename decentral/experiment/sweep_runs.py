@@ -11,18 +11,18 @@ from decentral._internal.config.grid import Point
 from decentral._internal.config.plugins import named_in
 from decentral.cluster import MeasuredTime
 from decentral.errors import InvalidInput, collected_warnings
-from decentral.experiment.batch import stored_work
-from decentral.experiment.extents import as_begun
-from decentral.experiment.hashing import hash_of, source_hash
-from decentral.experiment.identity import identities_of
-from decentral.experiment.input_files import input_hashes, large_file_times
-from decentral.experiment.reuse import Reuse
-from decentral.experiment.reused_results import has_current_scores
 from decentral.experiment.spec import Spec, validate
+from decentral.experiment.study.account import phrases_of
+from decentral.experiment.study.call import plan_with_donors
+from decentral.experiment.study.identity.hashing import hash_of, source_hash
+from decentral.experiment.study.identity.input_files import input_hashes, large_file_times
+from decentral.experiment.study.identity.methods import identities_of
+from decentral.experiment.study.plan import Plan
+from decentral.experiment.study.reused_results import has_current_scores
 from decentral.experiment.sweep_history import SweepHistory
-from decentral.results.stored_methods import manifests_of, readable_methods
 from decentral.simulation.inputs import Cache
 from decentral.storage.manifest import Manifest
+from decentral.storage.methods import readable_methods
 from decentral.storage.sweep_record import status_of
 
 ID_DIGITS = 12
@@ -62,7 +62,9 @@ def located(spec: Spec, point: Point, history: SweepHistory, cache: Cache) -> Lo
         if manifest.identities and not (manifest.is_of_this_version and has_same_files):
             # As within one version, a run with the right id counts in either mode of JAX.
             with jax.enable_x64(manifest.flags.get("x64") is True):
-                _, causes = _work_in(spec, run_id, history, cache).descriptions()
+                plan = _plan_in(spec, run_id, history, cache)
+            if not all(method.is_finished for method in plan.methods.values()):
+                _, causes = phrases_of(plan)
         if causes:
             status = "outdated"
         elif named_in(spec.as_dict()):
@@ -101,15 +103,12 @@ def _is_run(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> boo
     """Return whether a stored run has this spec, and no method of it has been edited since."""
     with contextlib.suppress(InvalidInput):
         if validate(history.runs[run_id].tables).as_dict() == spec.as_dict():
-            reuse = _work_in(spec, run_id, history, cache)
+            plan = _plan_in(spec, run_id, history, cache)
             stored = [method.name for method in readable_methods(history.folder_of(run_id))]
-            return bool(stored) and all(reuse.work[name].sources for name in stored)
+            return bool(stored) and all(plan.methods[name].sources for name in stored)
     return False
 
 
-def _work_in(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> Reuse:
-    donors = [history.folder_of(run_id)]
+def _plan_in(spec: Spec, run_id: str, history: SweepHistory, cache: Cache) -> Plan:
     with spec.precision(), collected_warnings():
-        manifest = Manifest()
-        experiment = as_begun(spec.experiment(cache), manifests_of(donors), manifest)
-        return stored_work(experiment, [], donors, manifest)
+        return plan_with_donors(spec.experiment(cache), [history.folder_of(run_id)])

@@ -26,10 +26,10 @@ from decentral._internal.calls import public_call
 from decentral._internal.gpus import without_preallocation
 from decentral.errors import Conflict, InvalidInput, RunFailed, warn
 from decentral.experiment.experiment import checked_setups
-from decentral.experiment.hashing import hash_of
 from decentral.experiment.launchers import Launcher, launcher_from, run_tasks
 from decentral.experiment.output import manifest_events
 from decentral.experiment.spec import Spec, load_spec
+from decentral.experiment.study.identity.hashing import hash_of
 from decentral.experiment.tuning.report import with_choices
 from decentral.live.api import require_live_extra
 from decentral.live.job import Code

@@ -19,9 +19,9 @@ from decentral.errors import (
     quoted,
 )
 from decentral.experiment.checkpoints import Checkpoints
-from decentral.experiment.hashing import hash_of
-from decentral.experiment.input_files import input_hashes, require_same_inputs
 from decentral.experiment.interrupt import interruptible
+from decentral.experiment.study.identity.hashing import hash_of
+from decentral.experiment.study.identity.input_files import input_hashes, require_same_inputs
 from decentral.meta_training.plots import plot_meta_loss
 from decentral.meta_training.spec import MetaSpec, load_meta_spec, random_meta_parameters
 from decentral.meta_training.task import Task
@@ -188,8 +188,7 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
         training = spec.training(manifest.devices)
         checkpoints: Any = Checkpoints.of_run(path, manifest)
         checkpoints.restore(training)
-        manifest.mark_resumed()
-        writer = RunWriter(path, manifest)
+        writer = RunWriter(path, manifest.resumed_now())
         with writer.recording_status():
             writer.update()  # This writes the changed manifest.
             return _execute(writer, spec, training, progress)
@@ -221,7 +220,7 @@ def _write_results(writer: RunWriter, spec: MetaSpec, training: MetaTraining) ->
     losses = training.losses
     inner_steps = losses.size * spec.pes.truncation * spec.pes.perturbations
     cost = {"wall_s": round(sum(training.wall_s.values()), 1), "inner_steps": inner_steps}
-    writer.manifest.update(wall_s=training.wall_s, cost=cost)
+    writer.note(wall_s=training.wall_s, cost=cost)
     manifest_keys = ("name", "start", "commit", "versions", "device", "devices", "cost")
     provenance = {key: getattr(writer.manifest, key) for key in manifest_keys} | {
         "by": "decentral meta-train",

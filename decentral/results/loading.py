@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from decentral.errors import Conflict, InvalidInput, quoted, warn
 from decentral.results.result import Result, with_new_name
-from decentral.results.run_folder import RunFolder
-from decentral.results.stored_methods import readable_methods
+from decentral.results.run_folder import RunFolder, result_of
 from decentral.results.sweep import Sweep, SweepRun
 from decentral.storage import folder as folders
+from decentral.storage.faults import faults_of
+from decentral.storage.formats import Fault
 from decentral.storage.manifest import SAVED, Manifest
+from decentral.storage.methods import StoredMethod, readable_methods
 from decentral.storage.sweep_record import read
 
 
@@ -49,10 +51,10 @@ def _read(path: Path, root: Path) -> tuple[RunFolder, dict[str, Result]]:
         try:
             results = {} if is_moving else _results(run, root)
         except InvalidInput:
-            if not run.is_outdated():
+            if not run.has_changed():
                 raise
         else:
-            if is_moving or not run.is_outdated():
+            if is_moving or not run.has_changed():
                 return run, results
 
 
@@ -73,7 +75,7 @@ def _results(run: RunFolder, root: Path) -> dict[str, Result]:
         method.reference: method for backup in backups for method in readable_methods(backup)
     }
     stand_ins = {
-        name: earlier[source].result_named(name)
+        name: result_of(earlier[source], name)
         for name, source in sources.items()
         if source in earlier
     }
@@ -157,4 +159,18 @@ def _finished_or_stand_ins(
         elif run.status == "missing" and (stand_in := entry.get("stand_in")):
             for method in readable_methods(run.folder.with_name(stand_in["id"])):
                 if method.is_finished and method.name in stand_in["methods"]:
-                    yield run, method.result_named(method.name)
+                    yield run, result_of(method, method.name)
+
+
+def warn_of_faults(results: Iterable[Result]) -> None:
+    """Warn once for each fault that may have reached some loaded results."""
+    names: dict[Fault, list[str]] = {}
+    for result in results:
+        if result.place is not None:
+            for fault in faults_of(StoredMethod(result.place.run, result.place.algorithm)):
+                names.setdefault(fault, []).append(result.name)
+    for fault, affected in names.items():
+        warn(
+            f"These stored results may be wrong, because {fault.value}: {'; '.join(affected)}. "
+            "To compute them again, repeat the call that wrote them."
+        )

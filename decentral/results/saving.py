@@ -65,9 +65,8 @@ def save_results(
         titles={name: title for title, name in file_names.items()},
     )
     for result in results:
-        manifest.computed_by[result.name] = software_of(result)
-        if result.place and result.place.step_size_origin:
-            manifest.steps[result.name] = result.place.step_size_origin
+        origin = result.place and result.place.step_size_origin
+        manifest = manifest.with_method(result.name, computed_by=software_of(result), steps=origin)
     tuning = _tuning_of(results)
     with (
         _replacing_run(Path(out), manifest, overwrite) as path,
@@ -103,7 +102,7 @@ def _replacing_run(out: Path, manifest: Manifest, overwrite: bool) -> Iterator[P
         return
     replacement = out / folders.REPLACEMENT
     discard = ranks.first_only(folders.discard)
-    mark_moving = partial(dataclasses.replace(manifest, identities={}).write, out)
+    mark_moving = partial(manifest.changed(identities={}).write, out)
     with locked_for_job(out):
         discard(replacement)  # A killed process may have left one.
         try:
@@ -123,7 +122,8 @@ def _tuning_of(results: Sequence[Any]) -> dict[str, Any]:
         if result.session:
             tuning, name = result.session.setup.tuning or {}, result.session.setup.name
         elif result.place:
-            tuning, name = result.place.run.tuning, result.place.algorithm
+            run, name = result.place.now()
+            tuning = run.tuning
         else:
             continue
         if entry := tuning.get("algorithms", {}).get(name):

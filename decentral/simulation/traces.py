@@ -37,6 +37,7 @@ from decentral.trace.trace import SeedRun, Trace
 
 MANY_GRADIENTS = 10
 """The expected gradients per worker from which a run without any gradient is an error."""
+Generate = Callable[[Setup], Trace | Stream]
 
 
 class NoGradients(Conflict):
@@ -45,11 +46,14 @@ class NoGradients(Conflict):
 
 @explained_wait("Simulating the events. This takes longer in the first run after an installation.")
 def with_events(
-    setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS
+    setups: Sequence[Setup],
+    checks: Sequence[Callable] = after_events.CHECKS,
+    generate: Generate | None = None,
 ) -> list[Setup]:
     """Generate and check the events of runs. Those with the same timing share their events.
 
     With ``constants="realized"``, the step sizes are derived again from the rates in the events.
+    ``generate`` may supply events that are already known.
     """
     # A source is the first setup with a given timing, with what its protocol has noticed. Later
     # ones reuse both.
@@ -61,7 +65,7 @@ def with_events(
         wall_s = 0.0
         if key not in sources:
             began_s = time.perf_counter()
-            sources[key] = _generated(setup)
+            sources[key] = _generated(setup, generate or _events_of)
             wall_s = time.perf_counter() - began_s
         source, noticed = sources[key]
         setup = dataclasses.replace(
@@ -75,6 +79,27 @@ def with_events(
             noticed = noticed + of_algorithm
         completed.append(diagnosed(setup, checks, noticed))
     return completed
+
+
+def generating_once() -> Generate:
+    """Return a function that generates the events of all runs with the same timing only once."""
+    known: dict[Hashable, Trace | Stream] = {}
+
+    def generate(setup: Setup) -> Trace | Stream:
+        key = _timing_key(setup), setup.seeds, repr(setup.given_stop)
+        if key not in known:
+            known[key] = _events_of(setup)
+        return known[key]
+
+    return generate
+
+
+def events_within(whole: Setup, setup: Setup) -> Trace | Stream:
+    """Return the events of a run that has some of the seeds of the ``whole`` run."""
+    events = whole.events
+    if not isinstance(events, Trace):
+        return _events_of(setup)
+    return merge([events.of_seed(whole.seeds.index(seed)) for seed in setup.seeds])
 
 
 def _with_realized_constants(setup: Setup) -> Setup:
@@ -138,10 +163,10 @@ def _timing_key(setup: Setup) -> Hashable:
     return key
 
 
-def _generated(setup: Setup) -> tuple[Setup, list[UserWarning]]:
+def _generated(setup: Setup, generate: Generate) -> tuple[Setup, list[UserWarning]]:
     """Return a setup with its own events, and the distinct warnings of its protocol."""
     with collected_warnings() as noticed:
-        events = _events_of(setup)
+        events = generate(setup)
         # A recorded trace has no expected number of gradients.
         if not traits_of(setup.protocol).replays_events:
             _require_gradients(events, setup.known_environments)

@@ -23,7 +23,7 @@ import re
 import shutil
 import string
 import zipfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,8 @@ TASK_PREFIX = "# Needed: "
 """The start of a comment in ``tuned.toml`` that says what a method's table lacks."""
 EARLIER = "earlier"
 """The parent of the numbered folders that hold what earlier calls have written to a run folder."""
+SOURCES = f"checkpoint/{EARLIER}"
+"""The parent of copies of the backups that an unfinished call needs, since users delete backups."""
 REPLACEMENT = "checkpoint/replacement"
 """The folder in which saved results are completed before they replace a run."""
 
@@ -140,14 +142,10 @@ def claim(folder: Path, name: str) -> Path:
     return path
 
 
-def remove(folder: Path, pattern: str, kept: Sequence[str] = ()) -> None:
+def remove(folder: Path, *patterns: str, kept: Sequence[str] = ()) -> None:
     """Delete the claimed files that match a pattern but none in ``kept``, and empty subfolders."""
     claims = _read_claims(folder)
-    released = [
-        name
-        for name in fnmatch.filter(claims, pattern)
-        if not any(fnmatch.fnmatch(name, other) for other in kept)
-    ]
+    released = [name for name in claims if _matches(name, patterns) and not _matches(name, kept)]
     if not released:
         return
     for path in _claimed_files(folder, released):
@@ -155,6 +153,10 @@ def remove(folder: Path, pattern: str, kept: Sequence[str] = ()) -> None:
         for parent in path.relative_to(folder).parents[:-1]:
             remove_if_empty(folder / parent)
     _write_claims(folder, [name for name in claims if name not in released])
+
+
+def _matches(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatch.fnmatch(name, pattern) for pattern in patterns)
 
 
 def discard(folder: Path) -> None:
@@ -224,17 +226,21 @@ def _create_numbered(root: Path, name: str) -> Path:
     raise AssertionError
 
 
-def back_up(folder: Path, name: str) -> Path:
-    """Make a subfolder a run folder with the same results, and return its path."""
-    backup = folder / name
-    no_link(backup.parent).mkdir(exist_ok=True)
-    no_link(backup).mkdir(exist_ok=True)
+def copy_run(run: Path, folder: Path, name: str, without: Sequence[str] = ()) -> None:
+    """Give a folder's subfolder ``name`` the files of a run, unless they match ``without``."""
+    for subfolder in itertools.accumulate(Path(name).parts, os.path.join):
+        no_link(folder / subfolder).mkdir(exist_ok=True)
     # Logs grow in place, so a link would not preserve them.
-    claims = [file for file in _read_claims(folder) if "/" not in file and file != LOGS["csv"]]
+    claims = [
+        file
+        for file in _read_claims(run)
+        if re.fullmatch("(checkpoint/)?[^/]+", file) and file != LOGS["csv"]
+    ]
     _write_claims(claim(folder, f"{name}/{CLAIMS}").parent, claims)
-    for path in _manifest_last(_claimed_files(folder, claims)):
-        link(path, claim(folder, f"{name}/{path.name}"))
-    return backup
+    for path in _manifest_last(_claimed_files(run, claims)):
+        file = path.relative_to(run).as_posix()
+        if not _matches(file, without) and not (folder / name / file).exists():
+            link(path, claim(folder, f"{name}/{file}"))
 
 
 def _manifest_last(paths: Sequence[Path]) -> list[Path]:
@@ -246,6 +252,7 @@ def link(source: Path, target: Path) -> None:
     """Copy a file by a hard link, which is safe because files are replaced and never modified."""
     if source.is_symlink():  # Someone else's folder could point to any private file.
         return
+    no_link(target.parent).mkdir(exist_ok=True)
     try:
         os.link(source, target)
     except OSError:  # Some file systems have no hard links.
@@ -254,9 +261,24 @@ def link(source: Path, target: Path) -> None:
 
 
 def backups_of(folder: Path) -> list[Path]:
-    """Return the folders with the results of earlier calls, from the newest to the oldest."""
-    numbered = [path for path in (folder / EARLIER).glob("*") if path.name.isdecimal()]
-    return sorted(numbered, key=lambda path: -int(path.name))
+    """Return the folders with the results of earlier calls, from the newest to the oldest.
+
+    The copy in ``SOURCES`` stands in for a backup that has been deleted.
+    """
+    paths = [*(folder / EARLIER).glob("*"), *(folder / SOURCES).glob("*")]
+    by_number: dict[int, Path] = {}
+    for path in sorted(paths, key=lambda path: not (path / MANIFEST).is_file()):
+        if path.name.isdecimal():
+            by_number.setdefault(int(path.name), path)
+    return [by_number[number] for number in sorted(by_number, reverse=True)]
+
+
+def root_of(path: Path) -> Path:
+    """Return the run folder to which a backup belongs. Any other folder is its own root."""
+    for parent in (SOURCES, EARLIER):
+        if path.name.isdecimal() and path.parent.match(parent):
+            return path.parents[len(Path(parent).parts)]
+    return path
 
 
 def back_up_name(folder: Path) -> str:
@@ -273,9 +295,9 @@ def replace_run(folder: Path, replacement: Path, mark_moving: Callable[[], None]
     claims = _read_claims(replacement)
     for name in claims:  # This fails before anything is removed if the user owns one of the names.
         claim(folder, name)
-    back_up(folder, back_up_name(folder))
+    copy_run(folder, folder, back_up_name(folder))
     mark_moving()
-    remove(folder, "*", [*claims, f"{EARLIER}/*"])
+    remove(folder, "*", kept=[*claims, f"{EARLIER}/*"])
     for path in _claimed_files(folder, [name for name in claims if name != MANIFEST]):
         path.unlink()
     for path in _manifest_last(_claimed_files(replacement, claims)):
@@ -294,6 +316,18 @@ def tidy(folder: Path) -> None:
     with contextlib.suppress(PermissionError):  # Windows cannot delete a lock that is held.
         (checkpoints / "lock").unlink(missing_ok=True)
     remove_if_empty(checkpoints)
+
+
+def working_directory(folder: Path, input_paths: Iterable[str]) -> str | None:
+    """Return the way from a folder to the working directory, if some input paths depend on it.
+
+    Being relative, it stays valid if the whole project is moved, and names no home folder.
+    """
+    if all(map(os.path.isabs, input_paths)):
+        return None
+    with contextlib.suppress(ValueError):  # On Windows, no such way leads to another drive.
+        return Path(os.path.relpath(Path.cwd(), folder.resolve())).as_posix()
+    return None
 
 
 def no_link(path: Path) -> Path:

@@ -9,37 +9,18 @@ import typing
 from collections.abc import Mapping
 from dataclasses import field
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from decentral._internal import files, ranks
 from decentral.storage import folder as folders
 from decentral.storage import formats
+from decentral.storage.extent import Extent
 from decentral.storage.provenance import is_present, provenance, software
 
 META_TRAINING = "meta-training"
 """The kind of a meta-training. An ordinary run has no kind."""
 SAVED = "saved"
 """The kind of results that were made from Python objects, and have no runnable spec."""
-
-
-class Extent(NamedTuple):
-    """The seeds and the stops that a call has asked for. An empty field is unknown or unused.
-
-    A stop is given as in ``Result.info``, such as ``{"time_s": 40.0}``.
-    """
-
-    seeds: tuple[int, ...] = ()
-    stop: Mapping[str, float] = {}
-    tuning_seeds: tuple[int, ...] = ()
-    tuning_stop: Mapping[str, float] = {}
-
-    def or_else(self, other: Extent) -> Extent:
-        """Fill the empty fields with those of another extent."""
-        return Extent._make(own or default for own, default in zip(self, other, strict=True))
-
-    def ends_by(self, stop: Mapping[str, float]) -> bool:
-        """Return whether the stop has the unit of another one, and is not later."""
-        return any(unit in stop and end <= stop[unit] for unit, end in self.stop.items())
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,11 +43,13 @@ class Identity:
     settings: dict[str, Any] = field(default_factory=dict)
 
 
-@dataclasses.dataclass(kw_only=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class Manifest:
     """The contents of ``manifest.json``, whose keys ``docs/file_formats.md`` explains.
 
-    Entries about single methods are keyed by the names that the methods' files have.
+    Entries about single methods are keyed by the names that the methods' files have. ``source``
+    is the spec as it was stored, which ``formats.current_spec`` migrates. ``outdated`` lists the
+    overwritten methods.
     """
 
     format: int = formats.FORMAT
@@ -101,6 +84,7 @@ class Manifest:
     source_hash: str | None = None
     spec_hash: str | None = None
     input_hashes: dict[str, str] = field(default_factory=dict)
+    working_directory: str | None = None
     identities: Mapping[str, Identity] | None = None
     extent: Extent = field(default_factory=Extent)
     hashed_stop: dict[str, float] = field(default_factory=dict)
@@ -144,8 +128,12 @@ class Manifest:
     @classmethod
     def read(cls, folder: Path) -> Manifest:
         """Return the manifest of a run folder of any format up to the current one."""
+        return cls.from_json(folders.read_json(folder / folders.MANIFEST, "manifest"), folder)
+
+    @classmethod
+    def from_json(cls, stored: dict[str, Any], folder: Path) -> Manifest:
+        """Return the manifest with the entries that a folder stores."""
         path = folder / folders.MANIFEST
-        stored = folders.read_json(path, "manifest")
         formats.require_known(stored, path)
         with files.blaming(path, "manifest", folders.INTACT, folders.DAMAGED):
             entries = formats.current_manifest(stored, folder)
@@ -153,10 +141,6 @@ class Manifest:
             for key, value in entries.items():
                 if not isinstance(value, _TYPES[key]):
                     raise ValueError(f"{key} is {value!r}")
-            if entries.get("source"):
-                entries["source"] = formats.current_spec(
-                    entries["source"], entries.get("revision", 0)
-                )
             for used in itertools.chain(*entries.get("computed_by", {}).values()):
                 if not isinstance(used["versions"], dict) or "package_hash" not in used:
                     raise ValueError(f"computed_by has {used!r}")
@@ -188,21 +172,35 @@ class Manifest:
         """Replace the manifest of a folder."""
         folders.write_json(folders.claim(folder, folders.MANIFEST), self.as_json())
 
-    def update(self, **entries: Any) -> None:
-        """Change several entries."""
-        vars(self).update(vars(dataclasses.replace(self, **entries)))
+    def changed(self, **entries: Any) -> Manifest:
+        """Return a copy with other entries."""
+        return dataclasses.replace(self, **entries)
 
-    def mark_resumed(self) -> None:
-        """Set the status to running, and log the time and the versions."""
+    def with_method(self, name: str, **entries: Any) -> Manifest:
+        """Return a copy with other values for one method. None removes a value."""
+        tables = {key: getattr(self, key) | {name: value} for key, value in entries.items()}
+        for table in tables.values():
+            if table[name] is None:
+                del table[name]
+        return self.changed(**tables)
+
+    def resumed_now(self) -> Manifest:
+        """Return the manifest of a run that is running again, which logs the time and versions."""
         current = provenance(None)
         resumption = {"start": folders.now(), "commit": current["commit"], **software()}
         if ranks.count() > 1:
             resumption["ranks"] = ranks.count()
         if current["device"] != self.device:
             resumption["device"] = current["device"]
-        self.resumed = [*self.resumed, resumption]
-        self.mixes_versions |= self.package_hash != current["package_hash"]
-        self.update(status="running", end=None, error=None, diverged=False, needs_update=False)
+        return self.changed(
+            resumed=[*self.resumed, resumption],
+            mixes_versions=self.mixes_versions or self.package_hash != current["package_hash"],
+            status="running",
+            end=None,
+            error=None,
+            diverged=False,
+            needs_update=False,
+        )
 
     @property
     def is_of_this_version(self) -> bool:

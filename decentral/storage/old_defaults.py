@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from decentral._internal.csv_files import header_words, read_rows
-from decentral.cluster.loading.inheritance import with_bases
+from decentral._internal.config.overrides import set_in
+from decentral._internal.csv_files import header_words, read_header
+from decentral.cluster.loading.inheritance import on_network, with_bases
 from decentral.errors import InvalidInput
 
 Table = dict[str, Any]
@@ -77,12 +78,18 @@ def write_two_streams(tables: Table) -> None:
             algorithm["protocol"] = _table(algorithm.get("protocol")) | {"streams": 2}
 
 
-def write_two_streams_setting(settings: Table) -> None:
-    """Do the same for the settings of a method."""
+def omits_streams(settings: Mapping[str, Any]) -> bool:
+    """Return whether a method's settings have PETRA's schedule with the default streams."""
     has_schedule = settings.get("protocol.schedule") in (None, "petra")
     is_other = settings.get("algorithm") in ("GPipe", "OneFOneB", "PipeDream", "DFA")
-    if settings.get("protocol") == "Pipeline" and has_schedule and not is_other:
-        settings["protocol.streams"] = settings.get("protocol.streams") or 2
+    is_petra = settings.get("protocol") == "Pipeline" and has_schedule and not is_other
+    return is_petra and not settings.get("protocol.streams")
+
+
+def write_two_streams_setting(settings: Table) -> None:
+    """Do the same as :func:`write_two_streams` for the settings of a method."""
+    if omits_streams(settings):
+        settings["protocol.streams"] = 2
 
 
 def write_own_updates(tables: Table) -> None:
@@ -114,22 +121,31 @@ def write_neutral_halves(tables: Table) -> None:
     problem = _table(tables.get("problem"))
     if "alpha" in problem and ":" not in problem.get("kind", ""):
         problem.setdefault("partition", "iid")
-    cluster = _table(tables.get("cluster"))
-    merged = cluster
-    if "file" in cluster:  # The file may have the other half.
-        try:
-            merged = with_bases(copy.deepcopy(cluster)).tables
-        except InvalidInput:  # A result also opens without its cluster file.
-            return
-    for part, halves in _NEUTRAL_HALVES.items():
-        own, all_settings = (_table(each.get(part)) if part else each for each in (cluster, merged))
-        for name in [name for name in halves if name in own]:
-            if not isinstance(own[name], list):
-                own |= {key: x for key, x in halves[name].items() if key not in all_settings}
-    links = _table(cluster.get("links"))
-    has_latency = "file" in cluster or any(key.endswith(("latency_s", "km")) for key in links)
+    given = tables.get("cluster")
+    cluster = {"file": given} if isinstance(given, str) else _table(given)
+    network = _table(tables.get("topology")).get("name")
+    try:  # Either half may be in a cluster file.
+        merged = on_network(with_bases(copy.deepcopy(cluster)), network)
+    except InvalidInput:  # The run reports what is wrong with it.
+        return
+    halves = {
+        f"{part}.{key}".lstrip("."): value
+        for part, of_part in _NEUTRAL_HALVES.items()
+        for settings in [_table(merged.tables.get(part)) if part else merged.tables]
+        for name in of_part
+        if f"{part}.{name}".lstrip(".") in merged.user_keys
+        and not isinstance(settings.get(name, []), list)
+        for key, value in of_part[name].items()
+        if key not in settings
+    }
+    links = _table(merged.tables.get("links"))
+    has_latency = merged.graphs or any(key.endswith(("latency_s", "km")) for key in links)
     if "latency_sigma" in links and not has_latency:
-        links["inter_latency_s" if "node_size" in links else "latency_s"] = 0.0
+        halves["links.inter_latency_s" if "node_size" in links else "links.latency_s"] = 0.0
+    if halves:
+        tables["cluster"] = cluster
+    for key, value in halves.items():
+        set_in(cluster, key, value, key)
 
 
 def write_kept_row_numbers(tables: Table) -> None:
@@ -143,7 +159,7 @@ def may_number_rows(problem: Table) -> bool:
     """Return whether a problem's CSV table has a column, not excluded, with a name such as id."""
     if "csv" in (problem.get("kind"), problem.get("data")):
         with contextlib.suppress(InvalidInput):  # A result also opens without its table.
-            _, header = next(read_rows(problem.get("path", ""), "problem.path", content="samples"))
+            header = read_header(problem.get("path", ""), "problem.path")
             names = [name for name in header if name not in problem.get("exclude", ())]
             return any(not words or words & _ROW_NUMBER_WORDS for words in map(header_words, names))
     return False

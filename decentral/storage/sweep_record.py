@@ -4,7 +4,8 @@ In ``sweep.json``, ``source`` is the base spec. Each run has an ``id``, the numb
 with which it is computed, and under ``set`` its changes to the base spec by dotted key. An
 unfinished run may have ``donors``, the ids of runs whose work it reuses, and a ``stand_in``, whose
 ``methods`` are loaded in its place. ``earlier`` has the ``source`` and the replaced ``runs`` of
-earlier calls.
+earlier calls. The specs are read as they were stored, and ``formats.with_old_defaults`` migrates
+them.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from decentral.errors import InvalidInput
 from decentral.storage import folder as folders
 from decentral.storage import formats
 from decentral.storage.manifest import Manifest
+from decentral.storage.writer import RunWriter, Warnings
 
 FILE = "sweep.json"
 
@@ -64,3 +66,25 @@ def status_of(folder: Path) -> tuple[str, dict[str, Any] | None]:
     if manifest.status == "finished" and not manifest.needs_update:
         return "finished", None
     return "missing", None
+
+
+def write_failure(folder: Path, message: str, new: Manifest, warnings: Warnings) -> None:
+    """Mark a run as failed, and keep its files. If it has no manifest, it gets the ``new`` one."""
+    try:
+        writer = RunWriter(folder, Manifest.read(folder))
+    except InvalidInput:
+        folders.create(folder, new.name, new.as_json(), overwrite=True)
+        folders.tidy(folder)
+        writer = RunWriter(folder, new, warnings)
+    writer.end("failed", message)
+
+
+def reopen(folder: Path, status: str) -> None:
+    """Let a run that has ended count as missing, because a task takes up only such runs."""
+    changes = {"status": "interrupted"} if status == "failed" else {"needs_update": True}
+    RunWriter(folder, Manifest.read(folder)).update(**changes)
+
+
+def add_warning(folder: Path, message: str) -> None:
+    """Store a warning in a run's manifest, from which the sweep's main process will show it."""
+    RunWriter(folder, Manifest.read(folder), {message: "other"}).update()

@@ -29,6 +29,8 @@ from decentral.errors import (
 from decentral.storage import folder as folders
 from decentral.storage.checkpoint import write_checkpoint
 from decentral.storage.manifest import Manifest
+from decentral.storage.methods import MEASURED, MODEL
+from decentral.storage.rearrangement import settle_backups
 from decentral.storage.shared_files import (
     LINKS,
     METRICS,
@@ -50,18 +52,20 @@ NOT_RUNNABLE = (
 """The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
 METRICS_EVERY_S = 2.0
 """The least wall time between two updates of ``metrics.npz`` while a run is in progress."""
+Warnings = dict[str, str]
+"""The kind of each warning by its message, as in the manifest's ``warning_kinds``."""
 
 
 @contextlib.contextmanager
-def keeping_warnings(manifest: Manifest, *, aloud: bool = True) -> Iterator[None]:
-    """Record each distinct user warning in the manifest, and show it too if ``aloud``."""
+def keeping_warnings(*, aloud: bool = True, kept: Warnings | None = None) -> Iterator[Warnings]:
+    """Add each distinct user warning to ``kept`` or a new dictionary, and show it if ``aloud``."""
     original_show = warnings.showwarning
+    kinds = {} if kept is None else kept
 
     def show(message, category, filename, lineno, file=None, line=None) -> None:
         is_user_warning = issubclass(category, UserWarning)
-        if is_user_warning and str(message) not in manifest.warnings:
-            manifest.warnings.append(str(message))
-            manifest.warning_kinds[str(message)] = warning_kind(category)
+        if is_user_warning:
+            kinds.setdefault(str(message), warning_kind(category))
         if aloud or not is_user_warning:
             original_show(message, category, filename, lineno, file, line)
 
@@ -72,7 +76,7 @@ def keeping_warnings(manifest: Manifest, *, aloud: bool = True) -> Iterator[None
         # If the caller reports the warnings, the filters must not hide or raise them here.
         if not aloud:
             warnings.simplefilter("always", RunWarning)
-        yield
+        yield kinds
 
 
 @contextlib.contextmanager
@@ -101,22 +105,30 @@ def require_shared(path: Path) -> None:
 
 
 class RunWriter:
-    """The writer of a run folder, which changes ``manifest`` in place. The caller holds the lock.
+    """The writer of a run folder, and the only one of its manifest. The caller holds the lock.
 
     All ranks make the same calls. Only rank 0 writes, except for each rank's part of a checkpoint.
+    ``warnings`` may still grow, and is added to the manifest whenever that is written.
     """
 
-    def __init__(self, path: Path, manifest: Manifest) -> None:
+    def __init__(self, path: Path, manifest: Manifest, warnings: Warnings | None = None) -> None:
         self.path = path
-        self.manifest = manifest
+        self._manifest = manifest
+        self._warnings = {} if warnings is None else warnings
         self._link_loads: dict[Hashable, Arrays] = {}
         self._metrics_due_s = 0.0
+
+    @property
+    def manifest(self) -> Manifest:
+        """The manifest with all entries so far, which need not have been written."""
+        return self._manifest
 
     @cached_property
     def _shared(self) -> SharedFiles:
         """The contents of the shared files, to which results are added until they are written."""
         shared = SharedFiles(self.path)
-        self.manifest.wall_s |= {name: part.wall_s for name, part in shared.parts.items()}
+        for name, part in shared.parts.items():
+            self.note_method(name, wall_s=part.wall_s)
         return shared
 
     @classmethod
@@ -125,6 +137,7 @@ class RunWriter:
         cls,
         out: str | os.PathLike | None,
         manifest: Manifest,
+        warnings: Warnings | None = None,
         *,
         overwrite: bool = False,
         exists: bool = False,
@@ -145,10 +158,14 @@ class RunWriter:
             ),
             "the creation of a run folder",
         )
-        writer = cls(Path(path), manifest)
-        with locked_for_job(writer.path):
+        with locked_for_job(Path(path)):
             if prepare is not None:
-                writer.update(**vars(ranks.on_first(prepare, "the reuse of a run folder")))
+                entries = ranks.on_first(lambda: prepare().as_json(), "the reuse of a run folder")
+                manifest = Manifest.from_json(entries, Path(path))
+            directory = folders.working_directory(Path(path), manifest.input_hashes)
+            writer = cls(Path(path), manifest, warnings)
+            if prepare is not None or directory is not None:
+                writer.update(working_directory=directory)
                 ranks.barrier("the reuse of a run folder")
             with writer.recording_status():
                 require_shared(writer.path)
@@ -175,10 +192,7 @@ class RunWriter:
 
     def _finish(self) -> None:
         self.end("finished")
-        needed = {str(entry).partition("/")[0] for entry in self.manifest.omitted}
-        for backup in folders.backups_of(self.path):
-            if backup.name not in needed:
-                folders.remove(self.path, f"{folders.EARLIER}/{backup.name}/*")
+        settle_backups(self.path, self.manifest)
         folders.tidy(self.path)
 
     def _record_failure(self, failure: Any) -> str:
@@ -197,9 +211,22 @@ class RunWriter:
         """Write the manifest with the final status of the run."""
         self.update(status=status, end=folders.now(), error=error)
 
+    def note(self, **entries: Any) -> None:
+        """Change entries of the manifest, which are written with the next :meth:`update`."""
+        self._manifest = self._manifest.changed(**entries)
+
+    def note_method(self, name: str, **entries: Any) -> None:
+        """Do the same for the values of one method. None removes a value."""
+        self._manifest = self._manifest.with_method(name, **entries)
+
     def update(self, **entries: Any) -> None:
         """Add the keyword arguments to the run's manifest, and write it to ``manifest.json``."""
-        self.manifest.update(**entries)
+        self.note(**entries)
+        known = self.manifest.warnings
+        self.note(
+            warnings=[*known, *(text for text in self._warnings if text not in known)],
+            warning_kinds=self.manifest.warning_kinds | self._warnings,
+        )
         if ranks.is_first():
             self.manifest.write(self.path)
 
@@ -212,6 +239,11 @@ class RunWriter:
     def write_trace(self, name: str, trace: Trace) -> None:
         """Write the events of a run to ``trace_<name>.npz`` in the run folder."""
         trace.save(self.claim(f"trace_{name}.npz"))
+
+    @ranks.first_only
+    def remove_traces(self, names: Sequence[str]) -> None:
+        """Delete the files that :meth:`write_trace` would write for these names."""
+        folders.remove(self.path, *(f"trace_{name}.npz" for name in names))
 
     @ranks.first_only
     def add_metrics(
@@ -247,10 +279,10 @@ class RunWriter:
         self.add_metrics(result.name, result.metrics, is_complete=True)
         self._add_link_load(result)
         if ranks.is_first() and (measured := result.measured_metrics()):
-            folders.write_arrays(self.claim(f"measured_{result.name}.npz"), measured)
-        self.manifest.wall_s[result.name] = result.wall_s
+            folders.write_arrays(self.claim(MEASURED.format(result.name)), measured)
+        self.note_method(result.name, wall_s=result.wall_s)
         if ranks.is_first() and final != "none" and result.final_models is not None:
-            result.final_models.save(self.claim(f"model_{result.name}.safetensors"), result.seeds)
+            result.final_models.save(self.claim(MODEL.format(result.name)), result.seeds)
         if final in (None, "checkpoint"):
             checkpoint = result.checkpoint()
             if checkpoint is not None:

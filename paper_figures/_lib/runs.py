@@ -99,7 +99,7 @@ class Experiment:
         """Return why the existing run folder is out of date, or an empty string if it is
         current or absent.
         """
-        from decentral.experiment.hashing import source_hash
+        from decentral.experiment.study.identity.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
         if not (path / folders.MANIFEST).is_file():

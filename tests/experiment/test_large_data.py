@@ -15,8 +15,8 @@ import decentral
 from decentral import Problem
 from decentral.experiment import hashing
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.hashing import large_data_hash
-from decentral.experiment.input_files import large_file_times
+from decentral.experiment.study.identity.hashing import large_data_hash
+from decentral.experiment.study.identity.input_files import large_file_times
 from decentral.problem import Tokens, image_classifier
 
 pytestmark = pytest.mark.slow
@@ -30,9 +30,9 @@ UNSAMPLED = 2
 def small_limits(monkeypatch):
     monkeypatch.setattr("decentral.data.datasets.SCANNED_BYTES", 1000)
     monkeypatch.setattr("decentral.data.datasets.SMALL_COLUMNS_BYTES", 0)
-    monkeypatch.setattr("decentral.experiment.input_files.HASHED_BYTES", 1000)
-    monkeypatch.setattr("decentral.experiment.input_files._BLOCK_BYTES", 1)
-    monkeypatch.setattr("decentral.experiment.hashing.CHUNK_BYTES", 500)
+    monkeypatch.setattr("decentral.experiment.study.identity.input_files.HASHED_BYTES", 1000)
+    monkeypatch.setattr("decentral.experiment.study.identity.input_files._BLOCK_BYTES", 1)
+    monkeypatch.setattr("decentral.experiment.study.identity.hashing.CHUNK_BYTES", 500)
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def test_data_that_seeds_and_workers_share_are_hashed_once(hashed_sizes):
 
 
 def test_a_view_is_not_copied(monkeypatch):
-    monkeypatch.setattr("decentral.experiment.hashing.CHUNK_BYTES", 2**16)
+    monkeypatch.setattr("decentral.experiment.study.identity.hashing.CHUNK_BYTES", 2**16)
     view = np.ones((2**16, 64), np.float32)[:, ::2]
     problem = problem_of(view)
     tracemalloc.start()
@@ -170,7 +170,7 @@ FILES = {
 @pytest.mark.parametrize("is_large", [False, True])
 def test_only_large_files_count_by_their_time(form, is_large, tmp_path, monkeypatch):
     if not is_large:
-        monkeypatch.setattr("decentral.experiment.input_files.HASHED_BYTES", 10**6)
+        monkeypatch.setattr("decentral.experiment.study.identity.input_files.HASHED_BYTES", 10**6)
     path = tmp_path / "data.npy"
     values = np.ones(4 * ROWS, np.int32)
     np.save(path, values)

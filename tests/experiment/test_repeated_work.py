@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.experiment.identity import traced_methods
+from decentral.experiment.study.identity.methods import traced_methods
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 OPTIONS = {"stop": 10.0, "record": {"count": 1}}
@@ -41,7 +41,7 @@ def test_tracing_a_method_for_its_identity_solves_no_optimum(monkeypatch):
         solutions.append(solve.call_count)
 
     solutions = []
-    monkeypatch.setattr("decentral.experiment.run.traced_methods", without_solving)
+    monkeypatch.setattr("decentral.experiment.study.call.traced_methods", without_solving)
     problem = decentral.problem.quadratic(n=4, d=2)
     options = OPTIONS | {"cluster": {"speeds": [1, 2]}, "tune": {"learning_rate": [0.1, 0.2]}}
     decentral.compare(problem, "ring", [decentral.Gossip("sgd")], **options)

@@ -33,11 +33,12 @@ from decentral.errors import (
     RunFailed,
 )
 from decentral.experiment.checkpoints import Checkpoints
-from decentral.experiment.input_files import input_hashes
 from decentral.experiment.output import manifest_events
 from decentral.experiment.resume import resume
-from decentral.experiment.run import run, runnable_setups
+from decentral.experiment.run import run
 from decentral.experiment.spec import load_spec
+from decentral.experiment.study.call import runnable_setups
+from decentral.experiment.study.identity.input_files import input_hashes
 from decentral.simulation.simulation import Simulation
 from decentral.storage import folder as folders
 from decentral.testing import AlgorithmCheckFailed

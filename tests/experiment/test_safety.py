@@ -113,7 +113,8 @@ def test_sigterm_leaves_a_checkpoint_and_advice_that_can_be_pasted(finished, tmp
 def test_the_command_exits_with_143_after_sigterm(tmp_path, monkeypatch, capsys):
     (tmp_path / "spec.toml").write_text(tomli_w.dumps(SPEC))
     monkeypatch.setattr(
-        "decentral.experiment.run.write_inputs", lambda *_: signal.raise_signal(signal.SIGTERM)
+        "decentral.experiment.study.execute.write_inputs",
+        lambda *_: signal.raise_signal(signal.SIGTERM),
     )
     assert main(["run", str(tmp_path / "spec.toml"), "--out", str(tmp_path / "run")]) == 143
     assert status_of(tmp_path / "run") == "interrupted"

@@ -14,7 +14,7 @@ import decentral
 from decentral._internal.config import plugins
 from decentral.errors import RunFailed
 from decentral.experiment import batch
-from decentral.experiment.input_files import InputFiles
+from decentral.experiment.study.identity.input_files import InputFiles
 from decentral.simulation.batch import kind_of, together
 from decentral.simulation.inputs import setup_of
 from decentral.simulation.traces import with_events

@@ -24,9 +24,9 @@ from decentral.cli import main as cli
 from decentral.errors import InvalidInput, InvalidInputs, RunWarning
 from decentral.experiment import batch as merging
 from decentral.experiment import sweep_plan
-from decentral.experiment.hashing import source_hash
 from decentral.experiment.launchers import TaskResult
 from decentral.experiment.spec import load_spec
+from decentral.experiment.study.identity.hashing import source_hash
 from decentral.simulation.simulation import Simulation
 from decentral.storage.folder import exclusive, write_json
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with

@@ -309,7 +309,7 @@ def folder_of(tmp_path, monkeypatch):
     def begun(*arguments, **options):
         raise RunFailed("It would run.")
 
-    monkeypatch.setattr("decentral.experiment.execution.Execution.run", begun)
+    monkeypatch.setattr("decentral.experiment.study.execute._Runner.results", begun)
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(TINY))
     assert main(["run", str(tmp_path / "tiny.toml"), "--out", str(tmp_path / "begun")]) == 1
     return {"finished": make_run(tmp_path / "finished", seeds=2), "begun": tmp_path / "begun"}

@@ -17,9 +17,9 @@ import decentral
 from decentral import Gossip
 from decentral._internal.config import plugins
 from decentral.errors import RestartWarning
-from decentral.experiment import identity
 from decentral.experiment.checkpoints import Checkpoints
 from decentral.experiment.registry import REGISTRIES
+from decentral.experiment.study.identity import methods as identity
 from decentral.storage import formats, provenance
 from tests.helpers.reuse import assert_same_study, before_file_operations, record_evaluations
 from tools import record_format

@@ -18,8 +18,8 @@ import pytest
 import decentral
 from decentral import Problem, problem
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.hashing import large_data_hash
-from decentral.experiment.identity import problem_identity, unchecked_reason_of
+from decentral.experiment.study.identity.hashing import large_data_hash
+from decentral.experiment.study.identity.methods import problem_identity, unchecked_reason_of
 from decentral.problem.linear import linear_model
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,10 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.results import faults, stored_batches
-from decentral.results.stored_methods import readable_methods
-from decentral.storage import sweep_record
+from decentral.storage import batches, faults, sweep_record
 from decentral.storage.formats import Fault
 from decentral.storage.manifest import Manifest
+from decentral.storage.methods import readable_methods
 from tools.record_format import STORED
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -177,9 +176,9 @@ def test_a_finished_sweep_is_reused_in_x64_mode():
 
 def test_loading_searches_the_points_of_a_sweep_once():
     folder = copy_of("faults/sequential")
-    stored_batches._varies.cache_clear()
+    batches._varies.cache_clear()
     decentral.load(folder)
-    searches = stored_batches._varies.cache_info()
+    searches = batches._varies.cache_info()
     assert searches.misses == 1
     assert searches.hits
 

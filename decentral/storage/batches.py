@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from decentral.results.stored_methods import StoredMethod, readable_methods
 from decentral.storage import folder as folders
 from decentral.storage import sweep_record
 from decentral.storage.formats import unless_damaged
+from decentral.storage.methods import StoredMethod, readable_methods
 
 Differ = Callable[[StoredMethod, StoredMethod], bool]
 
@@ -148,5 +148,4 @@ def _wall_s(method: StoredMethod) -> float | None:
 
 
 def _without_backup(path: Path) -> Path:
-    path = path.resolve()
-    return path.parents[1] if path.parent.name == folders.EARLIER else path
+    return folders.root_of(path.resolve())

@@ -26,11 +26,15 @@ from decentral.cluster.compute import COMPUTE
 from decentral.cluster.links import LINKS
 from decentral.cluster.loading.graph_files import is_graph
 from decentral.data.datasets import CHUNK_BYTES, DataFile, is_stored
-from decentral.experiment import input_files
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.input_files import hashes_under, input_hashes, large_file_times
 from decentral.experiment.registry import REGISTRIES
 from decentral.experiment.spec import Spec
+from decentral.experiment.study.identity import input_files
+from decentral.experiment.study.identity.input_files import (
+    hashes_under,
+    input_hashes,
+    large_file_times,
+)
 from decentral.optimizer import LearningRateSchedule, optimizers
 from decentral.optimizer.schedules import SCHEDULES
 from decentral.problem import Problem

@@ -27,7 +27,7 @@ from decentral.algorithm.base import (
 )
 from decentral.errors import collected_warnings
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.hashing import large_data_hash, problem_files_hash
+from decentral.experiment.study.identity.hashing import large_data_hash, problem_files_hash
 from decentral.experiment.tuning.search import first_round
 from decentral.experiment.tuning.trials import SearchRound, prepare_round
 from decentral.optimizer.schedules import sampled_clients_of
@@ -40,7 +40,7 @@ from decentral.simulation.fingerprint import problem_hash, tree_hash, values_has
 from decentral.simulation.layout import event_layout_of
 from decentral.simulation.setup import Setup
 from decentral.simulation.traced_code import traced_code
-from decentral.simulation.traces import with_events
+from decentral.simulation.traces import Generate, with_events
 from decentral.storage.manifest import Identity, Manifest
 
 OWN_CODE = "settings or code"
@@ -96,11 +96,12 @@ def traced_methods(
     setups: Sequence[Setup],
     rounds: Mapping[str, SearchRound],
     names: Sequence[str] = (),
+    generate: Generate | None = None,
 ) -> dict[str, TracedMethod]:
     """Trace the code of the named methods or of all, which raises the errors in that code.
 
     ``setups`` and ``rounds`` are the runs with events and the first rounds that the caller has
-    already prepared.
+    already prepared. ``generate`` is as in ``with_events``.
     """
     names = names or list(experiment.by_name)
     grids = [name for name in experiment.grids() if name in names]
@@ -109,7 +110,7 @@ def traced_methods(
         if untuned and not setups:
             may_stream = experiment.devices is None
             setups = checked_setups(experiment.with_methods(untuned), may_stream=may_stream)
-            setups = with_events(setups)
+            setups = with_events(setups, generate=generate)
         traced = {
             setup.name: TracedMethod([setup], [_traced_algorithm(setup)], None) for setup in setups
         }

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral._internal import files
@@ -14,6 +16,7 @@ from decentral._internal.config.plugins import code_of, named_in, needed
 from decentral.cluster.loading.cluster_files import read_cluster
 from decentral.cluster.loading.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
+from decentral.storage.folder import root_of
 
 HASHED_BYTES = 2**28
 """Files up to this size are hashed completely.
@@ -113,6 +116,9 @@ def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) ->
 
 
 def _differing(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
+    now, before = (
+        {os.path.normpath(path): x for path, x in each.items()} for each in (now, before)
+    )
     return sorted(path for path in {*now, *before} if now.get(path) != before.get(path))
 
 
@@ -131,16 +137,35 @@ def _paths(key: str, value: Any, with_folders: bool) -> Iterator[str]:
     elif isinstance(value, str) and key != "kind":
         if os.path.isfile(value):
             yield value
-        # A word such as "digits" is not a path merely because a folder has that name.
-        elif (
-            with_folders
-            and (key.endswith(("path", "dir", "directory", "folder")) or "/" in value)
-            and os.path.isdir(value)
-        ):
+        elif with_folders and _may_be_folder(key, value) and os.path.isdir(value):
             visible_entries = (
                 os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != "."
             )
             yield from filter(os.path.isfile, visible_entries)
+
+
+def _may_be_folder(key: str, value: str) -> bool:
+    # A word such as "digits" is not a path merely because a folder has that name.
+    return key.endswith(("path", "dir", "directory", "folder")) or "/" in value
+
+
+def with_paths_from_here(value: Any, folder: Path, directory: str | None, key: str = "") -> Any:
+    """Return a stored spec in which the inputs that only its own working directory has are found.
+
+    ``directory`` leads there from the ``folder`` that stores the spec, and ``key`` is a dotted key.
+    """
+    if directory is None or re.fullmatch(r"\.(name|import|algorithm\..*name|(.*\.)?kind)", key):
+        return value
+    moved = partial(with_paths_from_here, folder=folder, directory=directory)
+    if isinstance(value, Mapping) and not is_graph(value):
+        return {name: moved(item, key=f"{key}.{name}") for name, item in value.items()}
+    if isinstance(value, list):
+        return [moved(item, key=key) for item in value]
+    if isinstance(value, str) and not os.path.exists(value):
+        there = os.path.normpath(root_of(folder).resolve() / directory / value)
+        if os.path.isfile(there) or (_may_be_folder(key, value) and os.path.isdir(there)):
+            return os.path.relpath(there)
+    return value
 
 
 @cache

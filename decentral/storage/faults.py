@@ -7,20 +7,17 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from decentral._internal import files
 from decentral._internal.config.overrides import algorithm_names, algorithm_tables
 from decentral._internal.values import is_plain_number
-from decentral.errors import warn
-from decentral.results.result import Result
-from decentral.results.run_folder import RunFolder
-from decentral.results.stored_batches import StoredSweep
-from decentral.results.stored_methods import StoredMethod
 from decentral.storage import folder as folders
 from decentral.storage import formats, old_defaults
+from decentral.storage.batches import StoredSweep
 from decentral.storage.formats import Fault
+from decentral.storage.methods import StoredMethod
 from decentral.topology.graphs import TOPOLOGIES
 
 Settings = Mapping[str, Any]
@@ -40,20 +37,6 @@ def faults_of(method: StoredMethod, present_settings: Settings | None = None) ->
         return []
     settings = method.identity.settings or present_settings or _settings_in_spec(method)
     return [fault for fault in faults if _EVIDENCE[fault](method, settings)]
-
-
-def warn_of_faults(results: Iterable[Result]) -> None:
-    """Warn once for each fault that may have reached some loaded results."""
-    names: dict[Fault, list[str]] = {}
-    for result in results:
-        if result.place is not None and isinstance(result.place.run, RunFolder):
-            for fault in faults_of(StoredMethod(result.place.run, result.place.algorithm)):
-                names.setdefault(fault, []).append(result.name)
-    for fault, affected in names.items():
-        warn(
-            f"These stored results may be wrong, because {fault.value}: {'; '.join(affected)}. "
-            "To compute them again, repeat the call that wrote them."
-        )
 
 
 def _settings_in_spec(method: StoredMethod) -> Settings:

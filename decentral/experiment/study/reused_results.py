@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
 from decentral.errors import Conflict, DivergenceWarning, RunWarning, collected_warnings, warn
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.joining import in_recorded_order, is_divergence
+from decentral.experiment.study.joining import in_recorded_order, is_divergence
 from decentral.experiment.tuning.trials import has_same_scores
 from decentral.problem.derived import can_derive_scores, reported_metrics
 from decentral.results.result import Info, Result, without_large_state
@@ -30,7 +29,7 @@ def with_current_scores(stored: Result, inputs: Inputs | Setup) -> Result:
     The same object is returned if no score changes.
     """
     problems = inputs.problems if isinstance(inputs, Setup) else inputs.problems_of_seeds
-    measured = stored.measured_metrics()
+    measured = stored.measured_metrics() if can_derive_scores(problems[0]) else None
     if measured is None:
         return stored
     metrics = reported_metrics(problems, in_recorded_order(stored, measured))
@@ -57,8 +56,20 @@ def has_current_scores(path: Path, experiment: Experiment) -> bool:
     )
 
 
-def reused_result(stored: Result, simulation: Simulation, writer: RunWriter | None) -> Result:
-    """Give a stored result the objects of a simulation that has not started, and warn again."""
+def taken_result(stored: Result, setup: Setup, writer: RunWriter | None) -> Result:
+    """Return a stored result with its present scores, and issue its warnings again."""
+    for text in stored.warnings:
+        if text not in setup.warnings + setup.event_warnings:  # These have just been issued.
+            warn(DivergenceWarning(text) if is_divergence(text) else RunWarning(text))
+    stored = dataclasses.replace(stored, metrics=in_recorded_order(stored, stored.metrics))
+    result = with_current_scores(stored, setup)
+    if result is not stored and writer is not None:
+        writer.add_metrics(result.name, result.metrics, is_complete=True)
+    return result
+
+
+def with_session(stored: Result, simulation: Simulation) -> Result:
+    """Give a stored result the objects of a simulation that has not started."""
     has_same_executor = stored.info["executor"] == simulation.setup.executor
     checkpoint = stored.checkpoint() if has_same_executor else None
     if checkpoint is not None:
@@ -77,21 +88,8 @@ def reused_result(stored: Result, simulation: Simulation, writer: RunWriter | No
             restored.final_models
         )
         session = dataclasses.replace(session, final=None, models=lambda: models)
-    already_issued = simulation.setup.warnings + simulation.setup.event_warnings
-    warn_again(stored, already_issued)
-    stored = dataclasses.replace(stored, metrics=in_recorded_order(stored, stored.metrics))
-    result = with_current_scores(stored, simulation.setup)
-    if result is not stored and writer is not None:
-        writer.add_metrics(result.name, result.metrics, is_complete=True)
     return without_large_state(
         dataclasses.replace(
-            result, info=Info(result.info), problem=restored.problem, session=session
+            stored, info=Info(stored.info), problem=restored.problem, session=session
         )
     )
-
-
-def warn_again(stored: Result, already_issued: Sequence[str] = ()) -> None:
-    """Issue the warnings of a stored result."""
-    for text in stored.warnings:
-        if text not in already_issued:
-            warn(DivergenceWarning(text) if is_divergence(text) else RunWarning(text))

@@ -10,9 +10,9 @@ import numpy as np
 from decentral.errors import DivergenceWarning
 from decentral.results.model import FinalModels
 from decentral.results.result import Info, Result
-from decentral.results.stored_methods import FinalState
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.simulation import Simulation
+from decentral.storage.methods import FinalState
 
 
 def skip_to_end(simulation: Simulation, sources: Sequence[Result]) -> None:

@@ -8,11 +8,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral.experiment.experiment import Experiment
-from decentral.experiment.identity import (
+from decentral.experiment.study.identity.methods import (
     has_same_problem,
 )
 from decentral.protocol.stop import end_of, stop_of, table_of_stop
-from decentral.storage.manifest import Extent, Manifest
+from decentral.storage.extent import Extent
+from decentral.storage.manifest import Manifest
 
 
 def extent_of(experiment: Experiment) -> Extent:
@@ -68,12 +69,13 @@ def _with_fields(
     )
 
 
-def as_begun(experiment: Experiment, earlier: Sequence[Manifest], manifest: Manifest) -> Experiment:
+def as_begun(experiment: Experiment, earlier: Sequence[Manifest]) -> tuple[Experiment, list[int]]:
     """Keep the values that the calls with the ``earlier`` manifests have settled by themselves.
 
-    These are a measured gradient time, and the default tuning seeds of an older format. The seeds
-    are added to the call's ``manifest``, so that later calls keep them too.
+    These are a measured gradient time, and any inherited tuning seeds. The seeds are returned too,
+    so that the call's manifest passes them on.
     """
+    inherited = []
     for other in earlier:
         if other.measured_s is not None:
             with contextlib.suppress(ValueError):
@@ -82,7 +84,7 @@ def as_begun(experiment: Experiment, earlier: Sequence[Manifest], manifest: Mani
                     experiment = experiment.with_measurement(other.measured_s)
         tuning_seeds = other.inherited_tuning_seeds
         if tuning_seeds and not any(seed in experiment.seeds for seed in tuning_seeds):
-            manifest.inherited_tuning_seeds = tuning_seeds
+            inherited = tuning_seeds
             if experiment.tune is not None and experiment.tune.seeds == len(tuning_seeds):
                 experiment = _with_tuning(experiment, seeds=tuning_seeds)
-    return experiment
+    return experiment, inherited

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,8 +15,8 @@ from decentral._internal.metrics import require_recorded
 from decentral.analysis.statistics import (
     final_metrics,
 )
-from decentral.errors import NotHeld
 from decentral.storage import folder as folders
+from decentral.storage.formats import unless_damaged
 from decentral.storage.manifest import Manifest
 from decentral.storage.shared_files import SharedFiles
 
@@ -67,30 +68,40 @@ class FolderContents:
         """Return the user's label of an algorithm, given the name that its files use."""
         return self.manifest.title_of(algorithm)
 
-    def is_outdated(self, algorithm: str | None = None) -> bool:
-        """Return whether the run, or one algorithm, has been changed since it was read."""
+    def has_changed(self) -> bool:
+        """Return whether another call has taken over the folder since this object first read it."""
         earlier = self.manifest
         if not (self.path / folders.MANIFEST).is_file():
             return False
-        now = FolderContents(self.path)
-        if algorithm and (version := self._version_of(algorithm)):
-            return version != now._version_of(algorithm)
+        now = Manifest.read(self.path)
         if self.finished:
-            return now.manifest != earlier
-        return (now.manifest.start, now.manifest.identities) != (earlier.start, earlier.identities)
+            return now != earlier
+        return (now.start, now.identities) != (earlier.start, earlier.identities)
 
-    def _version_of(self, algorithm: str) -> tuple | None:
-        """Return what identifies an algorithm's stored result, which a later call may have kept."""
-        identity = (self.manifest.identities or {}).get(algorithm)
-        # The wall times tell two computations of code that cannot be traced apart.
-        return identity and (identity.hashes, self.wall_s.get(algorithm))
+    def computation_of(self, algorithm: str) -> tuple | None:
+        """Return what identifies a finished result under any name, or None if nothing does."""
+        # No two computations have the same wall times, even if their code cannot be traced.
+        wall_s = self.wall_s.get(algorithm)
+        return (self.manifest.seeds, wall_s) if wall_s else None
 
-    def require_current(self, algorithm: str | None = None) -> None:
-        """Raise ``NotHeld`` if the folder has changed since this object first read it."""
-        if self.is_outdated(algorithm):
-            raise NotHeld(
-                f"{self.path} has been extended or overwritten since it was loaded. Load it again."
-            )
+    def copies_of(self, algorithm: str) -> Iterator[tuple[FolderContents, str]]:
+        """Yield the folders that now have an algorithm's result, each with its name there.
+
+        A later call moves a result into a backup, and a backup lacks the large files of a result
+        that a later call has taken.
+        """
+        root = folders.root_of(self.path)
+        if not self.has_changed():
+            yield self, algorithm
+            if root == self.path:
+                return
+        computation = self.computation_of(algorithm)
+        for path in (root, *folders.backups_of(root)) if computation else ():
+            with unless_damaged():
+                other = FolderContents(path)
+                for name in other.wall_s:
+                    if other.computation_of(name) == computation:
+                        yield other, name
 
     @property
     def diverged(self) -> bool:
@@ -129,6 +140,13 @@ class FolderContents:
         """The names of the algorithms that have recorded metrics, in the order of the spec."""
         return list(self.metrics)
 
+    @cached_property
+    def with_results(self) -> list[str]:
+        """The names of the algorithms that have a result so far, in the order of the summary."""
+        with files.blaming(self.path / "summary.json", "summary", advice=folders.DAMAGED):
+            entries = self.summary["algorithms"].items()
+            return [name for name, entry in entries if entry["final"] and name in self.metrics]
+
     def metric(self, algorithm: str, name: str) -> np.ndarray:
         """Return one metric of one algorithm, as an array of shape ``(seeds, evaluations)``."""
         recorded = {
@@ -165,7 +183,6 @@ class FolderContents:
         """Return the events on which an algorithm ran, or None if they were not kept."""
         from decentral.trace.trace import Trace
 
-        self.require_current()
         file = self.trace_file(algorithm)
         return Trace.load(file) if file.is_file() else None
 
