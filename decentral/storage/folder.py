@@ -145,7 +145,7 @@ def claim(folder: Path, name: str) -> Path:
 def remove(folder: Path, *patterns: str, kept: Sequence[str] = ()) -> None:
     """Delete the claimed files that match a pattern but none in ``kept``, and empty subfolders."""
     claims = _read_claims(folder)
-    released = [name for name in claims if _matches(name, patterns) and not _matches(name, kept)]
+    released = [name for name in claims if matches(name, patterns) and not matches(name, kept)]
     if not released:
         return
     for path in _claimed_files(folder, released):
@@ -155,7 +155,8 @@ def remove(folder: Path, *patterns: str, kept: Sequence[str] = ()) -> None:
     _write_claims(folder, [name for name in claims if name not in released])
 
 
-def _matches(name: str, patterns: Sequence[str]) -> bool:
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether a name fits one of some patterns with wildcards."""
     return any(fnmatch.fnmatch(name, pattern) for pattern in patterns)
 
 
@@ -239,7 +240,7 @@ def copy_run(run: Path, folder: Path, name: str, without: Sequence[str] = ()) ->
     _write_claims(claim(folder, f"{name}/{CLAIMS}").parent, claims)
     for path in _manifest_last(_claimed_files(run, claims)):
         file = path.relative_to(run).as_posix()
-        if not _matches(file, without) and not (folder / name / file).exists():
+        if not matches(file, without) and not (folder / name / file).exists():
             link(path, claim(folder, f"{name}/{file}"))
 
 

@@ -30,6 +30,18 @@ def is_sweep(directory: str | Path) -> bool:
     return os.path.isfile(Path(directory) / FILE)
 
 
+def is_unused(folder: Path) -> bool:
+    """Return whether a path is free, or has only what a sweep creates before its record."""
+    before_record = ("runs", "jobs", "checkpoint", "checkpoint/lock", files.TEMPORARY)
+    return not os.path.exists(folder) or (
+        folder.is_dir()
+        and all(
+            folders.matches(path.relative_to(folder).as_posix(), before_record)
+            for path in folder.rglob("*")
+        )
+    )
+
+
 def read(folder: Path) -> dict[str, Any]:
     """Return the contents of a folder's ``sweep.json``."""
     if not is_sweep(folder):

@@ -3,13 +3,17 @@
 import csv
 import errno
 import json
+import os
+import re
 import shutil
 import signal
 import warnings
 import weakref
 from concurrent.futures import Future
+from pathlib import Path
 
 import jax
+import networkx as nx
 import numpy as np
 import pytest
 import tomli_w
@@ -19,6 +23,7 @@ from decentral import Gossip
 from decentral.cli.main import main
 from decentral.errors import DivergenceWarning, NotHeld, RestartWarning, RunFailed
 from decentral.experiment.checkpoints import Checkpoints
+from decentral.protocol import Poisson
 from decentral.results.model import FinalModels
 from decentral.simulation.simulation import Simulation
 from tests.helpers.errors import raises_invalid
@@ -188,6 +193,99 @@ def test_a_search_outlasts_new_seeds_and_resume_but_not_a_later_stop(tmp_path, c
     assert_same_study(searched, run(tmp_path / "fresh", TUNED, seeds=3, stop=16.0))
 
 
+@pytest.mark.parametrize("is_sweep", [False, True], ids=["run", "sweep"])
+def test_another_record_repeats_a_search_only_if_it_changes_its_scores(
+    is_sweep, tmp_path, computed, capsys
+):
+    def call(**record):
+        spec = TUNED | {"record": record or SPEC["record"]}
+        if is_sweep:
+            decentral.sweep(spec, {"topology.n": [4]}, out=tmp_path)
+        else:
+            run(tmp_path, spec)
+        return {name for name, _ in computed()}
+
+    call()
+    assert call(workers=2, count=4, final="model") == {"ours"}
+    assert re.search(r"the search of ours.*ours \(another record\)", capsys.readouterr().err)
+    assert decentral.load(tmp_path)[0].metrics["loss"].shape == (2, 5)
+    assert not call()
+    assert call(times_s=[4.0]) == {"tuning ours", "ours"}
+    assert call(times_s=[2.0, 4.0]) == {"ours"}
+
+
+def test_wider_waves_and_new_kinds_of_events_are_no_reason_to_start_again(tmp_path, computed):
+    spec = SPEC | {
+        "topology": {"kind": "ring", "n": 16},
+        "cluster": {"links": {"latency_s": 0.05}},
+        "algorithm": TUNED["algorithm"],
+    }
+    widths = []
+    for stop in (0.001, 1.0, 16.0):
+        with warnings.catch_warnings(action="ignore"):
+            warnings.simplefilter("error", RestartWarning)
+            grown = run(tmp_path / "study", spec, stop)
+        widths.append(tuple(grown[0].info["waves"]["widths"]))
+        assert (min(computed().values()) > 0) == (stop > 0.001)
+    assert len(set(widths)) == 3
+    assert_same_study(grown, run(tmp_path / "fresh", spec, 16.0))
+
+
+def test_a_call_generates_its_events_and_those_of_one_earlier_call(tmp_path, monkeypatch):
+    generated = []
+
+    def timeline(protocol, environment, stop, seed, original=Poisson.timeline):
+        generated.append((seed, stop.time_s))
+        return original(protocol, environment, stop, seed)
+
+    monkeypatch.setattr(Poisson, "timeline", timeline)
+    for seeds, stop in [(1, 4.0), (2, 6.0), (2, 8.0)]:
+        generated.clear()
+        run(tmp_path, seeds=seeds, stop=stop)
+    assert generated == [(0, 8.0), (1, 8.0), (0, 6.0), (1, 6.0)]
+
+
+def test_a_checkpoint_outlasts_a_call_for_another_version(tmp_path, computed, monkeypatch):
+    monkeypatch.setattr(Checkpoints, "after_step", Checkpoints.write)
+    out = tmp_path / "study"
+    with pytest.raises(KeyboardInterrupt):
+        run(out, callback=interrupt_at("ours", 8.0))
+    run(out, **{"algorithm.ours.lr": 0.01})
+    computed()
+    returned = run(out)
+    assert computed() == {("ours", 0): 8, ("ours", 1): 8}
+    assert_same_study(returned, run(tmp_path / "fresh"), tolerance=0)
+
+
+@pytest.mark.parametrize("is_sweep", [False, True], ids=["run", "sweep"])
+def test_resume_finds_the_inputs_from_another_directory(is_sweep, tmp_path, computed, monkeypatch):
+    def call():
+        spec = SPEC | {"cluster": "nets/cluster.toml", "algorithm": TUNED["algorithm"]}
+        if is_sweep:
+            points = [{"topology": {"kind": "network", "name": "ring.graphml"}}]
+            return decentral.sweep(spec, points=points, out="runs/study")
+        return decentral.run(spec, out="runs/study")
+
+    (tmp_path / "project" / "nets").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "project")
+    nx.write_graphml(nx.cycle_graph(4), "ring.graphml")
+    Path("nets/cluster.toml").write_text('file = "base.toml"')
+    Path("nets/base.toml").write_text("compute = 0.5")
+    call()
+    monkeypatch.chdir(tmp_path)
+    Path("project").rename("moved")
+    computed()
+    decentral.resume("moved/runs/study", stop=12.0)
+    assert set(computed().values()) == {12}
+    monkeypatch.chdir("moved/runs")
+    decentral.resume("study", seeds=3)
+    assert computed() == {("ours", 2): 0}
+    monkeypatch.chdir("..")
+    call()
+    assert not computed()
+    assert len(decentral.load("runs/study")) == 1
+
+
 def test_a_longer_list_that_chooses_the_same_value_keeps_the_run(tmp_path, computed):
     first = run(tmp_path, TUNED)
     computed()
@@ -224,8 +322,7 @@ def test_an_interrupted_growth_continues_from_its_checkpoint(
         run(out, callback=interrupt_at("ours", end_s), **changes)
     with pytest.warns(decentral.RunWarning, match="has not finished"):
         assert decentral.load(out).keys() == {"base", "ours"}
-    if "stop" in changes:
-        shutil.rmtree(out / "earlier")
+    shutil.rmtree(out / "earlier")
     computed()
     grown = decentral.resume(out)
     assert set(computed().values()) == {end_s}
@@ -332,6 +429,34 @@ def test_a_sweep_lists_all_values_and_computes_only_the_requested_ones(tmp_path,
     assert len(decentral.load(tmp_path)) == 4
     with raises_invalid("--out", "problem", "--set"):
         sweep(4, spec=SPEC | {"problem": {"kind": "quadratic", "d": 2}})
+
+
+def test_the_line_of_a_sweep_has_the_plan_of_each_seed(tmp_path, computed, capsys):
+    spec = tmp_path / "study.toml"
+    spec.write_text(tomli_w.dumps(SPEC | {"algorithm": TUNED["algorithm"]}))
+    command = ["sweep", str(spec), "--out", str(tmp_path / "study"), "--set"]
+    assert main([*command, "seed=0,2"]) == 0
+    computed()
+    capsys.readouterr()
+    assert main([*command, "seed=1,3", "--dry-run"]) == 0
+    line = capsys.readouterr().out.splitlines()[0]
+    assert line.endswith(
+        ": ours in 1 run; 1 of 2 seeds of ours in 1 run. Computing: ours (new seeds) in 1 run."
+    )
+    assert main([*command, "seed=1,3"]) == 0
+    assert line in capsys.readouterr().err
+    assert computed() == {("ours", 4): 0}
+
+
+def test_a_sweep_on_a_full_disk_says_how_to_continue(tmp_path, monkeypatch):
+    def full(*arguments):
+        raise OSError(errno.ENOSPC, "Full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", full)
+        with pytest.raises(RunFailed, match=r"Full\n.*repeat the same command"):
+            decentral.sweep(SPEC, BATCHED, out=tmp_path)
+    assert len(decentral.sweep(SPEC, BATCHED, out=tmp_path).having("finished")) == 2
 
 
 def test_new_values_of_one_method_reuse_the_others(tmp_path, computed):

@@ -586,6 +586,13 @@ def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
     earlier = decentral.load(folder)[0]
     decentral.resume(folder, stop=400.0, plot=False)
     assert not [*folder.glob("*.png"), *folder.glob("*.html")]
+    shorter = decentral.load(finished[0])[0]
+    np.testing.assert_equal(earlier.model(), shorter.model())
+    np.testing.assert_equal(earlier.link_load(), shorter.link_load())
+    assert earlier.trace.hashes == shorter.trace.hashes
+    earlier = decentral.load(folder)[0]
+    decentral.resume(folder, stop=500.0, plot=False)
+    shutil.rmtree(folder / "earlier")
     for read in (earlier.model, lambda: earlier.trace, earlier.link_load):
         with pytest.raises(NotHeld):
             read()

@@ -287,7 +287,6 @@ def test_the_code_of_each_kind_of_group_event_is_an_input(tmp_path, monkeypatch)
         {"cluster": decentral.Cluster(speed_sigma=0.2)},
         {"cluster": decentral.Cluster(prices={"traffic_gb": 1.0})},
         {"initial": np.ones(2)},
-        {"record": Record(count=3)},
     ],
     ids=lambda changes: next(iter(changes)),
 )

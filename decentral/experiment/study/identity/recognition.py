@@ -123,7 +123,8 @@ class Recognizer:
             repairs += [fault.value for fault in faults_of(stored, identity.settings)]
         if repairs or not changed:
             return " and ".join(repairs)
-        if defaults := defaults_since(manifest.revision, identity.settings, self._manifest.source):
+        spec = self._experiment.tables or {}
+        if defaults := defaults_since(manifest.revision, identity.settings, spec):
             return " and ".join(defaults)
         if changed == ["events"] and not manifest.is_of_this_version:
             return "this version gives it other events"
