@@ -25,7 +25,7 @@ from matplotlib.figure import Figure
 from decentral.cli import doctor, trial_training
 from decentral.cli.listing import LISTED
 from decentral.cli.main import main, parser
-from decentral.experiment import run as running
+from decentral.experiment.study import call as planning
 from decentral.storage.provenance import provenance
 from decentral.topology import named
 from decentral.trace.trace import Trace
@@ -140,7 +140,8 @@ def test_run_takes_overrides_seeds_and_a_folder(decentral):
     assert output.status == 0, output.err
     with np.load("here/metrics.npz") as metrics:
         assert metrics["gossip/loss"].shape == (3, 3)
-    rejected(decentral("run", "tiny.toml", "--out", "here"), "--out:", "folder here", "--overwrite")
+    other_problem = decentral("run", "tiny.toml", "--set", "problem.d=5", "--out", "here")
+    rejected(other_problem, "--out:", "folder here", "--overwrite")
     assert decentral("run", "tiny.toml", "--out", "here", "--smoke", "--overwrite").status == 0
 
 
@@ -228,7 +229,7 @@ def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
         output = decentral("run", "tiny.toml", "--smoke", "--out", "here")
         assert output.status == 130
         assert output.err.endswith(" decentral resume here\n")
-        patch.setattr(running, "checked_setups", lambda spec, **_: interrupted(None))
+        patch.setattr(planning, "checked_setups", lambda spec, **_: interrupted(None))
         output = decentral("run", "tiny.toml", "--smoke", "--out", "there")
         assert (output.status, output.err) == (130, "decentral: interrupted\n")
         assert not Path("there").exists()

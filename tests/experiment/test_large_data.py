@@ -13,8 +13,8 @@ import pytest
 
 import decentral
 from decentral import Problem
-from decentral.experiment import hashing
 from decentral.experiment.experiment import Experiment
+from decentral.experiment.study.identity import hashing
 from decentral.experiment.study.identity.hashing import large_data_hash
 from decentral.experiment.study.identity.input_files import large_file_times
 from decentral.problem import Tokens, image_classifier

@@ -37,8 +37,9 @@ def test_each_weighted_optimum_is_solved_once_per_call():
 def test_tracing_a_method_for_its_identity_solves_no_optimum(monkeypatch):
     def without_solving(*arguments):
         with mock.patch.object(decentral.problem.Quadratic, "weighted_optimum") as solve:
-            traced_methods(*arguments)
+            traced = traced_methods(*arguments)
         solutions.append(solve.call_count)
+        return traced
 
     solutions = []
     monkeypatch.setattr("decentral.experiment.study.call.traced_methods", without_solving)

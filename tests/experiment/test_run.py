@@ -660,7 +660,7 @@ def test_a_folder_that_is_taken(whole, tmp_path):
         (whole, raises_invalid("--out", "--overwrite"), False),
     ):
         with rejected:
-            run(tables(algorithm=[GOSSIP], record={"count": 1}), out=out, overwrite=overwrite)
+            run(tables(algorithm=[GOSSIP], executor="sequential"), out=out, overwrite=overwrite)
     assert (contents(tmp_path), contents(whole)) == before
 
 

@@ -22,10 +22,10 @@ from decentral import Sweep
 from decentral._internal.config.grid import parse_axes, points_of
 from decentral.cli import main as cli
 from decentral.errors import InvalidInput, InvalidInputs, RunWarning
-from decentral.experiment import batch as merging
 from decentral.experiment import sweep_plan
 from decentral.experiment.launchers import TaskResult
 from decentral.experiment.spec import load_spec
+from decentral.experiment.study import together as merging
 from decentral.experiment.study.identity.hashing import source_hash
 from decentral.simulation.simulation import Simulation
 from decentral.storage.folder import exclusive, write_json

@@ -127,7 +127,7 @@ def test_nothing_is_written_through_a_link(tmp_path):
     (run / "checkpoint").unlink()
     (run / "checkpoint").mkdir()
     (run / "checkpoint" / "lock").symlink_to(mine / "lock")
-    with raises_invalid("DIR", "Errno"), folders.exclusive(run):
+    with raises_invalid("DIR", "checkpoint/lock"), folders.exclusive(run):
         pass
     assert [path.name for path in mine.iterdir()] == ["lock"]
     assert (mine / "lock").read_text() == "precious"

@@ -72,13 +72,12 @@ def execute(
         computed: The seeds that the plan computes, for the methods that a batch has run already.
     """
     setups = [whole_setup(call, setup) for setup in call.setups]
-    runner = _Runner(call, writer, progress, callbacks, computed)
     if writer is None:
-        return runner.results(setups)
+        return _Runner(call, None, progress, callbacks, computed).results(setups)
     for setup in setups:
         _note_origin(call, setup, writer)
-    write_inputs(writer, call.experiment, setups)
-    results = runner.logged_results(setups)
+    write_inputs(writer, call.experiment, setups)  # This also settles who owns the checkpoints.
+    results = _Runner(call, writer, progress, callbacks, computed).logged_results(setups)
     writer.write_summary(results)
     return results
 
