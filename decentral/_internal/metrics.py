@@ -21,6 +21,8 @@ _BETTER: dict[Direction, str] = {
 }
 _SUFFIX = r"(_workers|_worst|_stored)?"
 _NEEDS_DATA = "loss|suboptimality|(train|validation|test)_.+"
+HELD_OUT = ("validation_", "test_")
+"""The prefixes of the metrics on held-out sets."""
 DECIDING = ("suboptimality", "validation_loss", "loss", "validation_accuracy")
 """The default metrics for ranking runs, in order of preference.
 

@@ -328,25 +328,28 @@ def _run_of_sweep(source: str, where: list[str]) -> str:
 def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:
     """Return the traces of a file or run by name, and the name of each algorithm's trace."""
     from decentral.protocol import Recorded
-    from decentral.storage.folder import require_run
-    from decentral.storage.manifest import Manifest
+    from decentral.storage.contents import FolderContents
     from decentral.trace.torch_profiler import profile_files
     from decentral.trace.trace import Trace
 
     if os.path.isfile(source) or profile_files(Path(source)):
         return {Path(source).stem.removeprefix("trace_"): Recorded(source).trace}, {}
-    folder = require_run(source)
+    run = FolderContents(source)
+    folder = run.path
     traces = {
         path.stem.removeprefix("trace_"): Trace.load(path)
         for path in sorted(folder.glob("trace_*.npz"))
     }
+    for algorithm, name in run.manifest.trace.items():  # A backup may lack some of these files.
+        if name not in traces and (trace := run.trace(algorithm)) is not None:
+            traces[name] = trace
     if not traces:
         message = (
             f"The run in {folder} has no trace (log of events), because it ran with record.trace = "
             "false. Set record.trace = true and run again."
         )
         raise Conflict("DIR", message, str(folder))
-    return traces, Manifest.read(folder).trace
+    return traces, run.manifest.trace
 
 
 def _selected(

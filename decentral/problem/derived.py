@@ -14,11 +14,9 @@ from typing import Any
 import numpy as np
 
 from decentral._internal.memoization import SameObject, results_about
-from decentral._internal.metrics import is_of_workers
+from decentral._internal.metrics import HELD_OUT, is_of_workers
 from decentral.problem.evaluation import with_worker_metrics
 
-HELD_OUT = ("validation_", "test_")
-"""The prefixes of the metrics on held-out sets."""
 EACH_WORKER = "@each_of_the_workers"
 """The suffix of a measured metric whose last axis has the evaluated workers."""
 FROM_CALLBACK = "@from_a_callback"

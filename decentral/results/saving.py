@@ -122,7 +122,7 @@ def _tuning_of(results: Sequence[Any]) -> dict[str, Any]:
         if result.session:
             tuning, name = result.session.setup.tuning or {}, result.session.setup.name
         elif result.place:
-            run, name = result.place.now()
+            run, name = result.place.run.locate(result.place.algorithm)
             tuning = run.tuning
         else:
             continue

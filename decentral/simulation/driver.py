@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 
 from decentral._internal import ranks
+from decentral._internal.metrics import HELD_OUT
 from decentral._internal.progress import bar, log_progress
 from decentral.errors import Interrupted, InvalidInput, StopRun, collected_warnings
-from decentral.problem.derived import FROM_CALLBACK, HELD_OUT
+from decentral.problem.derived import FROM_CALLBACK
 from decentral.problem.model_state import TrainingState
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
 from decentral.results.target import with_target

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral._internal import files
-from decentral._internal.metrics import require_recorded
+from decentral._internal.metrics import HELD_OUT, require_recorded
 from decentral.analysis.statistics import (
     final_metrics,
 )
+from decentral.errors import NotHeld
 from decentral.storage import folder as folders
 from decentral.storage.formats import unless_damaged
 from decentral.storage.manifest import Manifest
@@ -78,30 +79,55 @@ class FolderContents:
             return now != earlier
         return (now.start, now.identities) != (earlier.start, earlier.identities)
 
-    def computation_of(self, algorithm: str) -> tuple | None:
-        """Return what identifies a finished result under any name, or None if nothing does."""
-        # No two computations have the same wall times, even if their code cannot be traced.
-        wall_s = self.wall_s.get(algorithm)
-        return (self.manifest.seeds, wall_s) if wall_s else None
+    def name_of(self, other: FolderContents, algorithm: str) -> str | None:
+        """Return the name under which this folder has another folder's result, if it has it."""
+        # Wall times tell apart even code that cannot be traced, but the runs of a batch share them.
+        wall_s = other.wall_s.get(algorithm)
+        names = [name for name, own in self.wall_s.items() if wall_s and own == wall_s]
+        for name in names if self.manifest.seeds == other.manifest.seeds else ():
+            if self._last_values(name) == other._last_values(algorithm):
+                return name
+        return None
 
-    def copies_of(self, algorithm: str) -> Iterator[tuple[FolderContents, str]]:
-        """Yield the folders that now have an algorithm's result, each with its name there.
+    def _last_values(self, algorithm: str) -> dict[str, bytes]:
+        # The scores on held-out data may have been derived again.
+        metrics = self.metrics.get(algorithm, {}).items()
+        return {key: x[:, -1].tobytes() for key, x in metrics if not key.startswith(HELD_OUT)}
+
+    def locate(
+        self, algorithm: str, file: Callable[[FolderContents, str], Path] | None = None
+    ) -> tuple[FolderContents, str]:
+        """Return the folder that now has an algorithm's result, and the result's name there.
 
         A later call moves a result into a backup, and a backup lacks the large files of a result
-        that a later call has taken.
+        that a later call has taken. A folder that has the given ``file`` is therefore preferred.
+
+        Raises:
+            NotHeld: A later call has replaced the result, and no backup has it.
         """
+        first = None
+        for copy in self._copies_of(algorithm):
+            if file is None or file(*copy).is_file():
+                return copy
+            first = first or copy
+        if first is None:
+            raise NotHeld(
+                f"{self.path} has been extended or overwritten since it was loaded, and its "
+                "backups no longer have this result. Load it again."
+            )
+        return first
+
+    def _copies_of(self, algorithm: str) -> Iterator[tuple[FolderContents, str]]:
         root = folders.root_of(self.path)
         if not self.has_changed():
             yield self, algorithm
             if root == self.path:
                 return
-        computation = self.computation_of(algorithm)
-        for path in (root, *folders.backups_of(root)) if computation else ():
+        for path in (root, *folders.backups_of(root)):
             with unless_damaged():
                 other = FolderContents(path)
-                for name in other.wall_s:
-                    if other.computation_of(name) == computation:
-                        yield other, name
+                if name := other.name_of(self, algorithm):
+                    yield other, name
 
     @property
     def diverged(self) -> bool:
@@ -183,7 +209,7 @@ class FolderContents:
         """Return the events on which an algorithm ran, or None if they were not kept."""
         from decentral.trace.trace import Trace
 
-        file = self.trace_file(algorithm)
+        file = FolderContents.trace_file(*self.locate(algorithm, FolderContents.trace_file))
         return Trace.load(file) if file.is_file() else None
 
     def trace_file(self, algorithm: str) -> Path:

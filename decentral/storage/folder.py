@@ -276,9 +276,10 @@ def backups_of(folder: Path) -> list[Path]:
 
 def root_of(path: Path) -> Path:
     """Return the run folder to which a backup belongs. Any other folder is its own root."""
+    real = path.resolve()
     for parent in (SOURCES, EARLIER):
-        if path.name.isdecimal() and path.parent.match(parent):
-            return path.parents[len(Path(parent).parts)]
+        if real.name.isdecimal() and real.parent.match(parent):
+            return real.parents[len(Path(parent).parts)]
     return path
 
 

@@ -102,6 +102,17 @@ class StoredMethod:
         return self.extent._replace(stop=self.run.manifest.hashed_stop or self.extent.stop)
 
     @property
+    def done_share(self) -> float:
+        """The share of its stop that the run has reached, or 0 if its metrics do not show that."""
+        metrics = self.run.metrics.get(self.name, {})
+        shares = (
+            metrics[unit][:, -1].min() / end
+            for unit, end in self.extent.stop.items()
+            if unit in metrics
+        )
+        return float(next(shares, 0.0))
+
+    @property
     def checkpoints(self) -> list[Path]:
         """The checkpoints of the method's unfinished simulations."""
         folder = self.run.path / "checkpoint"
@@ -173,6 +184,19 @@ def methods_beside(path: Path) -> list[StoredMethod]:
     return [method for backup in folders.backups_of(path) for method in readable_methods(backup)]
 
 
-def methods_before_extension(path: Path) -> list[StoredMethod]:
-    """Return the methods of the shorter run, if format 1 has left an extension unfinished."""
-    return readable_methods(path / BEFORE_EXTENSION)
+def methods_around(path: Path) -> list[StoredMethod]:
+    """Return the further methods from which a call in a folder may take something.
+
+    A backup shares files with its run folder, and an unfinished extension of format 1 has the
+    shorter run in a subfolder.
+    """
+    root = folders.root_of(path)
+    of_root = [] if root == path else [*readable_methods(root), *methods_beside(root)]
+    own = readable_methods(path) if of_root else []
+    copies = [
+        method
+        for method in of_root
+        if any(method.run.name_of(each.run, each.name) == method.name for each in own)
+        and method.run.path != path.resolve()
+    ]
+    return [*readable_methods(path / BEFORE_EXTENSION), *copies]

@@ -73,7 +73,7 @@ class Rearrangement:
         grows_from = {
             name: method.reference
             for name, method in self.grows_from.items()
-            if folders.root_of(method.run.path) == path
+            if folders.root_of(method.run.path) == path.resolve()
         }
         return self._listing(self.kept, manifest.changed(grows_from=grows_from))
 
@@ -115,18 +115,17 @@ def settle_backups(path: Path, manifest: Manifest) -> None:
             if backup != path / name:  # The user has deleted it while the folder showed it.
                 folders.copy_run(backup, path, name)
             with unless_damaged():
-                taken = _taken_files(FolderContents(backup), manifest)
+                taken = _taken_files(FolderContents(backup), FolderContents(path))
                 folders.remove(path, *(f"{name}/{file}" for file in taken))
 
 
-def _taken_files(backup: FolderContents, manifest: Manifest) -> list[str]:
+def _taken_files(backup: FolderContents, finished: FolderContents) -> list[str]:
     """Return the patterns of a backup's large files that the finished call has made redundant."""
-    present = [(manifest.seeds, wall_s) for wall_s in manifest.wall_s.values()]
     remaining = [
         name
         for name in backup.manifest.identities or ()
-        if StoredMethod(backup, name).reference in manifest.omitted
-        or (name in backup.finished_algorithms and backup.computation_of(name) not in present)
+        if StoredMethod(backup, name).reference in finished.manifest.omitted
+        or (name in backup.finished_algorithms and not finished.name_of(backup, name))
     ]
     return _large_files(backup, remaining)
 

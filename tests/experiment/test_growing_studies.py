@@ -23,6 +23,8 @@ from decentral import Gossip
 from decentral.cli.main import main
 from decentral.errors import DivergenceWarning, NotHeld, RestartWarning, RunFailed
 from decentral.experiment.checkpoints import Checkpoints
+from decentral.experiment.spec import load_spec
+from decentral.experiment.tuning.trials import scores_alike
 from decentral.protocol import Poisson
 from decentral.results.model import FinalModels
 from decentral.simulation.simulation import Simulation
@@ -214,6 +216,22 @@ def test_another_record_repeats_a_search_only_if_it_changes_its_scores(
     assert call(times_s=[2.0, 4.0]) == {"ours"}
 
 
+@pytest.mark.parametrize(
+    ("own", "other", "is_alike"),
+    [
+        ({}, {"spacing": "log", "trace": False, "gradient_norm": True, "states": True}, True),
+        ({"target": 0.5}, {"target": 0.5, "workers": 2}, True),
+        ({"target": 0.5}, {"target": 0.5, "spacing": "linear"}, False),
+        ({"target": 0.5}, {"target": 0.5, "count": 3}, False),
+        ({}, {"target": 0.5}, False),
+        ({"target": 0.5}, {"target": 0.5, "target_metric": "loss"}, False),
+    ],
+)
+def test_the_scores_of_trials_depend_on_what_decides_about_a_target(own, other, is_alike):
+    experiment = load_spec(TUNED | {"record": own}).experiment()
+    assert scores_alike(experiment, decentral.Record(**other)) == is_alike
+
+
 def test_wider_waves_and_new_kinds_of_events_are_no_reason_to_start_again(tmp_path, computed):
     spec = SPEC | {
         "topology": {"kind": "ring", "n": 16},
@@ -251,6 +269,7 @@ def test_a_checkpoint_outlasts_a_call_for_another_version(tmp_path, computed, mo
     with pytest.raises(KeyboardInterrupt):
         run(out, callback=interrupt_at("ours", 8.0))
     run(out, **{"algorithm.ours.lr": 0.01})
+    run(out, stop=2.0)
     computed()
     returned = run(out)
     assert computed() == {("ours", 0): 8, ("ours", 1): 8}
@@ -262,6 +281,7 @@ def test_resume_finds_the_inputs_from_another_directory(is_sweep, tmp_path, comp
     def call():
         spec = SPEC | {"cluster": "nets/cluster.toml", "algorithm": TUNED["algorithm"]}
         if is_sweep:
+            del spec["cluster"]
             points = [{"topology": {"kind": "network", "name": "ring.graphml"}}]
             return decentral.sweep(spec, points=points, out="runs/study")
         return decentral.run(spec, out="runs/study")

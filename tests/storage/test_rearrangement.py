@@ -38,7 +38,8 @@ def call(path, wanted, *, interrupt=None, grows_from=None):
         start=str(next(TIMES)),
         seeds=[0],
         extent=Extent((0,)),
-        trace={name: name for name in wanted},
+        trace=dict.fromkeys(wanted, next(iter(wanted))),
+        callback_effects={name: "stopped" for name in wanted if not exists},
         identities={name: Identity({"code": str(code)}, {}) for name, code in wanted.items()},
     )
 
@@ -58,6 +59,7 @@ def call(path, wanted, *, interrupt=None, grows_from=None):
 
     creation = RunWriter.create(path, manifest, exists=exists, prepare=prepare if exists else None)
     with contextlib.suppress(KeyboardInterrupt), creation as writer:
+        folders.write_bytes(writer.claim(f"trace_{next(iter(wanted))}.npz"), b"events")
         for name, code in wanted.items():
             if name == interrupt:
                 owner = np.array(f"{writer.manifest.checkpoint_owner} {name}")
@@ -85,10 +87,10 @@ def models(path):
 
 
 def model_of(place):
-    def file(place):
-        return place.run.path / MODEL.format(place.algorithm)
+    def file(run, name):
+        return run.path / MODEL.format(name)
 
-    return int(file(place.now(file)).read_text())
+    return int(file(*place.run.locate(place.algorithm, file)).read_text())
 
 
 @pytest.fixture(params=["links", "no links"])
@@ -107,7 +109,10 @@ def test_each_result_is_stored_once_and_every_backup_finds_its_models(path):
         call(path, {"a": 10, "a.b": code})
     assert models(path) == [1, 2, 3, 4, 10]
     assert not (path / "checkpoint").exists()
+    assert Manifest.read(path).callback_effects == {"a": "stopped"}
     backups = folders.backups_of(path)
+    # The replaced versions have run on the events of the other method.
+    assert all((backup / "trace_a.npz").is_file() for backup in backups)
     assert [losses(backup) for backup in backups] == [{"a": 10, "a.b": code} for code in (1, 3, 2)]
     for result in itertools.chain(*map(decentral.load, backups)):
         assert model_of(result.place) == result.metrics["loss"].item()
@@ -121,7 +126,26 @@ def test_a_place_follows_its_result_until_the_backup_is_deleted(path):
     shutil.rmtree(path / "earlier")
     assert model_of(base) == 10
     with pytest.raises(NotHeld, match="no longer have"):
-        ours.now()
+        model_of(ours)
+
+
+def test_a_backup_finds_its_models_under_any_path(tmp_path, monkeypatch):
+    for code in (1, 2):
+        call(tmp_path / "study", {"base": 10, "ours": code})
+    (tmp_path / "link").symlink_to(tmp_path / "study" / "earlier" / "1")
+    monkeypatch.chdir(tmp_path / "study" / "earlier")
+    for name in ("1", tmp_path / "link"):
+        assert model_of(Place(FolderContents(name), "base")) == 10
+
+
+def test_the_runs_of_a_batch_are_told_apart_although_they_share_wall_times(path, monkeypatch):
+    call(path, {"first": 1})
+    monkeypatch.setattr(
+        f"{__name__}.TIMES", itertools.repeat(decentral.load(path)[0].wall_s["run"])
+    )
+    place = decentral.load(path)[0].place
+    call(path, {"first": 2})
+    assert model_of(place) == 1
 
 
 def test_an_interrupted_call_needs_nothing_in_the_backups(path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decentral.experiment.study.plan import MethodPlan, Plan
-from decentral.experiment.study.records import EDITED
+from decentral.experiment.study.records import EDITED, OTHER_RECORD
 
 
 def phrases_of(plan: Plan, *, is_new: bool = False) -> tuple[list[str], list[str]]:
@@ -19,7 +19,7 @@ def phrases_of(plan: Plan, *, is_new: bool = False) -> tuple[list[str], list[str
         if taken := _reused(method):
             reused.append(taken)
         if reason := _reason(method):
-            reason = "new" if is_new and reason.startswith(EDITED) else reason
+            reason = "new" if is_new and reason.startswith((EDITED, OTHER_RECORD)) else reason
             computed.append(f"{method.wanted.title} ({reason})")
     return reused, computed
 

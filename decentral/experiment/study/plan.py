@@ -298,10 +298,23 @@ class _Planner:
         if method.is_finished:
             return dataclasses.replace(method, groups=(SeedGroup(seeds, "take", source=run),))
         method = self._divided(method, chosen)
+        # Finished results may have overtaken a run that was interrupted and then set aside.
+        is_set_aside = run is not None and run.place != "folder" and run.checkpoint != "some"
+        if run and is_set_aside and run.done_share < self._done_share(method.groups):
+            return dataclasses.replace(method, run=None)
         if run and run.checkpoint == "all":
             groups = (SeedGroup(seeds, "continue", "unfinished", run),)
             return dataclasses.replace(method, groups=groups, restart_reason="")
         return method
+
+    def _done_share(self, groups: Sequence[SeedGroup]) -> float:
+        """Return the share of the run's work that some groups take from finished results."""
+        done = sum(
+            len(each.seeds) * max(each.source.extent.stop.values())
+            for each in groups
+            if each.source
+        )
+        return done and done / (len(self._extent.seeds) * max(self._extent.stop.values()))
 
     def _divided(self, method: MethodPlan, chosen: Mapping[str, Any] | None) -> MethodPlan:
         leading = None

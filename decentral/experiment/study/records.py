@@ -11,6 +11,7 @@ from decentral.storage.extent import Extent
 Seeds = tuple[int, ...]
 EDITED = "edited"
 """The beginning of each reason that blames the user's edit of a method."""
+OTHER_RECORD = "another record"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -82,6 +83,7 @@ class Version:
         is_finished: Whether it has a result.
         is_overwritten: Whether it may predate an unnoticed edit, so that it is never reused.
         checkpoint: Whether it has a checkpoint of ``"all"`` its seeds, or only of ``"some"``.
+        done_share: The share of its stop that such a checkpoint has reached.
         callback_effect: What a callback has done to it, such as "stopped", or an empty string.
         n_trials: The number of finished trials of its search.
         chosen: The values that its search has chosen, or None.
@@ -98,6 +100,7 @@ class Version:
     is_finished: bool = True
     is_overwritten: bool = False
     checkpoint: Literal["all", "some"] | None = None
+    done_share: float = 0.0
     callback_effect: str = ""
     n_trials: int = 0
     chosen: Mapping[str, Any] | None = None

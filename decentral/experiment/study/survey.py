@@ -31,7 +31,7 @@ from decentral.storage.methods import (
     MEASURED,
     MODEL,
     StoredMethod,
-    methods_before_extension,
+    methods_around,
     methods_beside,
     methods_of,
 )
@@ -51,7 +51,7 @@ def versions_in(
         is_overwritten = method.reference in manifest.outdated
         with unless_damaged():
             versions[_version(method, place=place, is_overwritten=is_overwritten)] = method
-    return versions | donated(methods_before_extension(path))
+    return versions | donated(methods_around(path))
 
 
 def donated(methods: Sequence[StoredMethod]) -> dict[Version, StoredMethod]:
@@ -78,6 +78,7 @@ def _version(method: StoredMethod, **whereabouts: Any) -> Version:
             checkpoint=("all" if method.file(CHECKPOINT) in checkpoints else "some")
             if checkpoints
             else None,
+            done_share=method.done_share if checkpoints else 0.0,
             callback_effect=method.callback_effect,
             n_trials=len(method.search.get("trials", ())),
             chosen=method.summary.get("tuned", method.search.get("chosen")),

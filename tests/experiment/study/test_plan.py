@@ -306,12 +306,21 @@ def test_a_list_of_graphs_may_gain_another():
 @pytest.mark.parametrize("place", ["folder", "backup"])
 def test_an_unfinished_run_continues_from_its_checkpoint_wherever_it_is(place):
     shorter = stored(stop=4.0, place="backup")
-    begun = stored(is_finished=False, checkpoint="all", place=place)
+    begun = stored(is_finished=False, checkpoint="all", place=place, done_share=0.6)
     decided = plan([begun, shorter], repeats_latest=True)
     assert fates(decided) == [("continue", (0, 1), begun)]
     assert line(decided) == "part of ours. Computing: ours (unfinished)."
     assert decided.methods["ours"].sources == [begun, shorter]
     assert decided.is_repetition == (place == "folder")
+
+
+@pytest.mark.parametrize("part", [stored(stop=4.0), stored(seeds=1)], ids=["stop", "seeds"])
+@pytest.mark.parametrize("done_share", [0.4, 0.6])
+def test_a_checkpoint_in_a_backup_competes_with_finished_results(part, done_share):
+    begun = stored(is_finished=False, checkpoint="all", place="backup", done_share=done_share)
+    decided = plan([part, begun])
+    assert decided.methods["ours"].groups[-1].source is (begun if done_share > 0.5 else part)
+    assert (begun in decided.kept) == (done_share < 0.5)
 
 
 def test_an_unfinished_run_that_no_longer_fits_is_kept():

@@ -35,7 +35,7 @@ from decentral.experiment.study.identity.methods import (
     traced_methods,
     with_part_of_grid,
 )
-from decentral.experiment.study.records import EDITED
+from decentral.experiment.study.records import EDITED, OTHER_RECORD
 from decentral.experiment.tuning.trials import scores_alike
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.record import Record
@@ -94,9 +94,7 @@ class Recognizer:
 
     def obstacle(self, name: str, stored: StoredMethod) -> str:
         """Say briefly why a stored method's run is not that of ``name``, or return ``""``."""
-        return (
-            "another record" if self._has_other_record(name, stored) else self._cause(name, stored)
-        )
+        return OTHER_RECORD if self._has_other_record(name, stored) else self._cause(name, stored)
 
     def fits_search(self, name: str, stored: StoredMethod) -> bool:
         """Return whether a stored method's trials are those of ``name``, whatever it records."""
