@@ -82,5 +82,5 @@ def test_a_warning_about_a_table_is_issued_once_and_kept(tmp_path):
 def test_an_extended_run_drops_the_findings_about_its_earlier_events():
     with pytest.warns(RunWarning, match="no worker computed"):
         short = decentral.simulate(quadratic(n=3, d=2), "ring", decentral.Gossip(SGD), stop=0.01)
-    longer, _ = recorded(decentral.resume, short, stop=9.0)
-    assert not set(short.warnings) & set(longer.warnings)
+    assert short.warnings
+    assert not decentral.resume(short, stop=9.0).warnings
