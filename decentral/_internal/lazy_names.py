@@ -35,6 +35,7 @@ NAMES = {
     "model.jax_models.staged_problems": ("from_stages",),
     "model.stages.base": ("StageOutput", "Stages"),
     "model.stages.pipelines": ("pipelined", "with_cuts"),
+    "model.torch_models.own_step": ("own_step",),
     "model.training": ("ModelProblem",),
     "model.builtin.vision": ("image_classifier",),
     "model.zoo.convnet": ("ConvNet",),

@@ -39,6 +39,7 @@ def together(mean, count, other_mean, other_count):
 
     def weighted(a, b):
         part = share.astype(a.dtype)
-        return (1 - part) * a + part * b
+        # Adding zeros would erase the negative zeros that mark a missing gradient.
+        return jnp.where(count == 0, b, (1 - part) * a + part * b)
 
     return jax.tree.map(weighted, mean, other_mean), total

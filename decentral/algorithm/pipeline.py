@@ -9,8 +9,9 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from decentral._internal.arrays import share_of, tree_zeros_like
+from decentral._internal.arrays import share_of
 from decentral._internal.pytrees import PyTree, is_per_worker
 from decentral.algorithm.base import Local, WithOptimizer, choose, pytree, static
 from decentral.algorithm.search_space import Choices, SearchSpace
@@ -92,7 +93,7 @@ class StageAlgorithm(WithOptimizer[StageState]):
         state = StageState(params, self.optimizer.transformation().init(params))
         if self._steps_at_once:
             return state
-        return state._replace(total=tree_zeros_like(params), weight=jnp.zeros((), leaves[0].dtype))
+        return state._replace(total=_empty_sum(params), weight=jnp.zeros((), leaves[0].dtype))
 
     @property
     def _steps_at_once(self) -> bool:
@@ -224,7 +225,7 @@ class StageAlgorithm(WithOptimizer[StageState]):
             weight = jnp.maximum(weight, total_norm / self.clip)
         mean_gradient = jax.tree.map(lambda leaf: share_of(leaf, weight), state.total)
         x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
-        return StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (state.total, state.weight)))
+        return StageState(x, optimizer, _empty_sum(state.total), jnp.zeros_like(state.weight))
 
     def message(self, state: StageState, local: Local, key: jax.Array) -> tuple[PyTree, StageState]:
         """Return the parameters as the message to send, together with the unchanged state.
@@ -286,3 +287,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
 
     def conserved(self, state: StageState) -> PyTree:
         return state.x
+
+
+def _empty_sum(like: PyTree) -> PyTree:
+    """Return negative zeros, because positive ones would erase the mark of a missing gradient."""
+    return optax.tree.full_like(like, -0.0)

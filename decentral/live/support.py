@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.algorithm.base import has_model_priority
+from decentral.algorithm.base import has_model_priority, optimizers_of
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
 from decentral.cluster.traffic.sharing import NO_RESOURCE
 from decentral.cluster.traffic.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.live.roles import roles_of
-from decentral.optimizer.schedules import run_unit
+from decentral.optimizer.schedules import has_python_schedule, run_unit
 from decentral.protocol import (
     StopAtTime,
 )
@@ -36,6 +36,13 @@ def check_setup(run: Setup) -> None:
             "or the simulator."
         )
         raise Conflict("optimizer.schedule.unit", message)
+    has_own_step = any(each.runs_own_step for each in optimizers_of(run.algorithms[0]).values())
+    if has_own_step or has_python_schedule(run.algorithms[0]):
+        message = (
+            "A live worker runs only code that JAX can trace, and so no PyTorch optimizer's own "
+            "step, no scheduler and no schedule in plain Python. Use the simulator."
+        )
+        raise Conflict("optimizer", message)
     _check_outages(run)
     _check_settings(run)
     _check_environment(run)

@@ -53,6 +53,7 @@ _OWN_ITERATE = {
     "SAMState": "SAM",
     "ScheduleFreeState": "A schedule-free optimizer",
     "SlowWeightsState": "Lookahead",
+    "TorchIterateState": "This PyTorch optimizer",
 }
 _ESTIMATED_RATE = {
     "DAdaptAdamWState": "D-Adaptation",

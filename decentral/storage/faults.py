@@ -197,6 +197,10 @@ def _may_have_row_numbers(method: StoredMethod, settings: Settings) -> bool:
     return has_seen_them and _ROW_NUMBERS_NOTE in str(settings.get("problem.notes.0"))
 
 
+def _has_stepped_without_gradient(method: StoredMethod, settings: Settings) -> bool:
+    return "that only some batches use" in str(method.summary.get("warnings"))
+
+
 _EVIDENCE: dict[Fault, Callable[[StoredMethod, Settings], bool]] = {
     Fault.MERGED_SEQUENTIAL: _is_merged_sequential,
     Fault.MIXED_QUORUMS: _has_mixed_quorums,
@@ -206,4 +210,5 @@ _EVIDENCE: dict[Fault, Callable[[StoredMethod, Settings], bool]] = {
     Fault.ROW_NUMBERS: _may_have_row_numbers,
     Fault.FIRST_GRAPH: _may_count_on_first_graph,
     Fault.FIRST_PROBLEM: _may_run_first_problem,
+    Fault.STEPS_WITHOUT_GRADIENT: _has_stepped_without_gradient,
 }

@@ -57,6 +57,7 @@ def _add(context, total, is_first, weight, term):
     def add_array(so_far, new):
         if not is_inexact(new):
             return largest(jnp.stack([so_far, new]))
-        return jnp.where(is_first, 0, so_far) + weight.astype(new.dtype) * new
+        # Unlike 0, this start keeps the negative zeros that mark a missing gradient.
+        return jnp.where(is_first, -0.0, so_far) + weight.astype(new.dtype) * new
 
     return (jax.tree.map(add_array, total, term),)

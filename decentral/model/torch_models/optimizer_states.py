@@ -1,0 +1,236 @@
+"""The state of PyTorch optimizers as three arrays of fixed sizes, which a worker can store.
+
+Each tensor gets a *slot* in one of two flat arrays. Everything else is written as JSON, which
+refers to functions, classes and parameters by their position in a list of known objects. Reading a
+state therefore needs no pickle.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import math
+import types
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from decentral.optimizer.torch_copies import parameters_of, with_inner
+
+_PLAIN = (type(None), bool, int, float, str)
+_CONSTANTS = (
+    *(type, enum.Enum, torch.dtype, torch.layout, torch.memory_format, types.ModuleType),
+    *(types.FunctionType, types.BuiltinFunctionType, types.MethodType),
+)
+_ALIGNMENT_BYTES = 16
+_SPARE_TEXT_BYTES = 1024
+
+Entries = dict[str, Any]
+"""The encoded key and value of each item, by the number of its dictionary and by its key."""
+
+
+class UnforeseenState(Exception):
+    """A state does not fit into the arrays that were sized for it."""
+
+
+class Buffers(NamedTuple):
+    """The tensors of a state.
+
+    Attributes:
+        floats: The floating-point tensors that the parameters' dtype can hold.
+        raw: The bytes of the others.
+    """
+
+    floats: torch.Tensor
+    raw: torch.Tensor
+
+
+class _Slot(NamedTuple):
+    is_raw: bool
+    start: int
+    stop: int
+    shape: torch.Size
+    dtype: torch.dtype
+
+    def view(self, buffers: Buffers) -> torch.Tensor:
+        if self.is_raw:
+            return buffers.raw[self.start : self.stop].view(self.dtype).view(self.shape)
+        return buffers.floats[self.start : self.stop].view(self.shape)
+
+
+class StateLayout:
+    """The place of each value of some optimizers in a worker's arrays.
+
+    It grows with every state that it encodes, until :meth:`freeze` is called.
+
+    Attributes:
+        places: The dictionaries that hold the state: the optimizers' attributes, defaults, states
+            and parameter groups.
+        initial: Their entries before the first step.
+        sizes: The lengths of the two :class:`Buffers`.
+        text_bytes: The room for the JSON text.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], dtype: torch.dtype) -> None:
+        every = with_inner(optimizers)
+        places = [
+            place
+            for each in every
+            for place in (vars(each), each.defaults, each.state, *each.param_groups)
+        ]
+        self.places: list[dict] = list({id(place): place for place in places}.values())
+        lists = [each.param_groups for each in every]
+        lists += [group["params"] for groups in lists for group in groups]
+        hooks = [x for each in every for name, x in vars(each).items() if name.endswith("_hooks")]
+        self._known = [*parameters_of(every), *every, *self.places, *lists, *hooks]
+        self._positions = {id(each): position for position, each in enumerate(self._known)}
+        self._dtype = dtype
+        self._slots: list[_Slot] = []
+        self._slot_numbers: dict[tuple, int] = {}
+        self._is_frozen = False
+        self.sizes = [0, 0]
+        self.text_bytes = 0
+        self.initial, self.initial_tensors = self.entries()
+
+    def freeze(self) -> None:
+        """Fix the sizes, with room for numbers that get more digits."""
+        self._is_frozen = True
+        self.text_bytes = 2 * self.text_bytes + _SPARE_TEXT_BYTES
+
+    def entries(self) -> tuple[Entries, dict[int, torch.Tensor]]:
+        """Return the present entries of the optimizers, and their tensors by slot."""
+        entries = {}
+        tensors: dict[int, torch.Tensor] = {}
+        for number, place in enumerate(self.places):
+            for key, value in place.items():
+                encoded_key = self._encoded(key, (), tensors)
+                name = f"{number} {encoded_key}"
+                entries[name] = [number, encoded_key, self._encoded(value, (name,), tensors)]
+        if not self._is_frozen:
+            self.text_bytes = max(self.text_bytes, len(json.dumps(entries)))
+        return entries, tensors
+
+    def name_of(self, place: dict, key: str) -> str:
+        """Return the name of a dictionary's item among the entries."""
+        return f"{next(k for k, each in enumerate(self.places) if each is place)} {key}"
+
+    def changes(self, entries: Entries, before: Entries) -> Entries:
+        """Return the entries that differ from earlier ones, with None for the removed ones."""
+        changed = {name: entry for name, entry in entries.items() if entry != before.get(name)}
+        return changed | dict.fromkeys(before.keys() - entries.keys())
+
+    def text(self, changes: Entries) -> np.ndarray:
+        """Return changes as ``text_bytes`` bytes."""
+        content = json.dumps(changes).encode()
+        if len(content) > self.text_bytes:
+            raise UnforeseenState
+        return np.frombuffer(content.ljust(self.text_bytes, b"\0"), np.uint8)
+
+    def changes_in(self, text: np.ndarray) -> Entries:
+        """Invert :meth:`text`. Zeros mean that nothing has changed."""
+        return json.loads(text.tobytes().rstrip(b"\0") or b"{}")
+
+    def load(self, changes: Entries, buffers: Buffers) -> None:
+        """Give the optimizers a state, whose tensors are views of ``buffers`` where possible."""
+        for place in self.places:
+            place.clear()
+        for number, key, value in filter(None, (self.initial | changes).values()):
+            self.places[number][self._decoded(key, buffers)] = self._decoded(value, buffers)
+
+    def store(self, tensors: dict[int, torch.Tensor], buffers: Buffers) -> None:
+        """Copy into ``buffers`` the tensors that a step has not updated in place."""
+        views = ((self._slots[slot].view(buffers), tensor) for slot, tensor in tensors.items())
+        # A tensor may be the view of another slot, which is about to be overwritten.
+        moved = [(view, tensor.clone()) for view, tensor in views if not _is_same(view, tensor)]
+        for view, tensor in moved:
+            view.copy_(tensor)
+
+    def _encoded(self, value: Any, path: tuple, tensors: dict[int, torch.Tensor]) -> Any:
+        cls = type(value)
+        if cls in _PLAIN:
+            return value
+        if id(value) in self._positions or isinstance(value, _CONSTANTS):
+            return ["known", self._position_of(value)]
+        if isinstance(value, torch.Tensor) and value.ndim:
+            slot = self._slot_of(value, path)
+            tensors[slot] = value.detach()
+            return ["tensor", slot]
+        if isinstance(value, torch.Tensor):
+            return ["scalar", value.item(), self._position_of(value.dtype), value.is_cpu]
+        if isinstance(value, np.ndarray | np.generic):
+            return ["array", value.tolist(), value.dtype.str]
+        if isinstance(value, bytes):
+            return ["bytes", value.hex()]
+        if cls is dict:
+            pairs = [(self._encoded(key, path, tensors), item) for key, item in value.items()]
+            return ["dict", *([k, self._encoded(x, (*path, str(k)), tensors)] for k, x in pairs)]
+        tag = cls.__name__
+        if cls not in (list, tuple):
+            tag, value = "object", _reduced(value)
+        return [tag, *(self._encoded(x, (*path, k), tensors) for k, x in enumerate(value))]
+
+    def _decoded(self, encoded: Any, buffers: Buffers) -> Any:
+        if not isinstance(encoded, list):
+            return encoded
+        match encoded:
+            case "known", position:
+                return self._known[position]
+            case "tensor", slot:
+                return self._slots[slot].view(buffers).to(self._slots[slot].dtype)
+            case "scalar", value, dtype, is_cpu:
+                device = "cpu" if is_cpu else buffers.floats.device
+                return torch.scalar_tensor(value, dtype=self._known[dtype], device=device)
+            case "array", values, dtype:
+                return np.array(values, dtype)[()]
+            case "bytes", digits:
+                return bytes.fromhex(digits)
+            case "dict", *pairs:
+                return {self._decoded(k, buffers): self._decoded(x, buffers) for k, x in pairs}
+        tag, *items = encoded
+        items = [self._decoded(item, buffers) for item in items]
+        return _rebuilt(*items) if tag == "object" else tuple(items) if tag == "tuple" else items
+
+    def _position_of(self, constant: Any) -> int:
+        if id(constant) not in self._positions:
+            if self._is_frozen:
+                raise UnforeseenState
+            self._positions[id(constant)] = len(self._known)
+            self._known.append(constant)
+        return self._positions[id(constant)]
+
+    def _slot_of(self, tensor: torch.Tensor, path: tuple) -> int:
+        key = path, tensor.shape, tensor.dtype
+        if key not in self._slot_numbers:
+            if self._is_frozen:
+                raise UnforeseenState
+            is_raw = not tensor.is_floating_point() or tensor.itemsize > self._dtype.itemsize
+            start = self.sizes[is_raw]
+            length = tensor.nbytes if is_raw else tensor.numel()
+            unit = _ALIGNMENT_BYTES if is_raw else 1
+            self.sizes[is_raw] += unit * math.ceil(length / unit)
+            self._slot_numbers[key] = len(self._slots)
+            self._slots.append(_Slot(is_raw, start, start + length, tensor.shape, tensor.dtype))
+        return self._slot_numbers[key]
+
+
+def _is_same(view: torch.Tensor, tensor: torch.Tensor) -> bool:
+    return view.data_ptr() == tensor.data_ptr() and view.stride() == tensor.stride()
+
+
+def _reduced(value: Any) -> list:
+    """Take an object apart as ``copy`` does: a function, its arguments, a state and items."""
+    function, arguments, state, items, pairs = (*value.__reduce_ex__(2), None, None, None)[:5]
+    return [function, arguments, state, list(items or ()), dict(pairs or ())]
+
+
+def _rebuilt(function: Any, arguments: tuple, state: Any, items: list, pairs: dict) -> Any:
+    value = function(*arguments)
+    if state is not None:
+        value.__setstate__(state) if hasattr(value, "__setstate__") else vars(value).update(state)
+    if items:
+        value.extend(items)
+    if pairs:
+        value.update(pairs)
+    return value
