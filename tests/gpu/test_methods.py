@@ -17,7 +17,15 @@ from tests.gpu.comparison import (
     on,
     relative_difference,
 )
-from tests.gpu.workloads import METHODS, NETWORKS, jax_network, simulate, torch_network
+from tests.gpu.workloads import (
+    METHODS,
+    NETWORKS,
+    images,
+    jax_network,
+    settings,
+    simulate,
+    torch_network,
+)
 
 pytestmark = MARKS
 
@@ -126,3 +134,29 @@ def test_a_convex_problem_has_full_precision(report):
 
     result = assert_devices_agree(compute, FLOAT32, report)
     assert np.all(result.metrics["loss"][:, -1] < result.metrics["loss"][:, 0])
+
+
+@pytest.mark.xslow
+@pytest.mark.parametrize("kind", ["diloco", "a2cid2"])
+def test_an_optimizer_that_runs_its_own_step(kind, report):
+    torch = pytest.importorskip("torch")
+
+    def compute():
+        torch.manual_seed(0)
+        layers = (
+            torch.nn.Flatten(),
+            torch.nn.Linear(48, 16),
+            torch.nn.Tanh(),
+            torch.nn.Linear(16, 3),
+        )
+        module = torch.nn.Sequential(*layers)
+        optimizer = torch.optim.RMSprop(module.parameters(), eps=0.1)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=100)
+        scheduled = decentral.Optimizer(optimizer, schedule={"kind": scheduler, "every": 1})
+        data, options = images()
+        problem = decentral.Problem.from_torch(module, data, **options)
+        algorithm = {"kind": kind, "optimizer": scheduled}
+        return decentral.simulate(problem, "ring", algorithm, **settings(stop=40.0))
+
+    result = assert_devices_agree(compute, FLOAT32, report)
+    assert result.info["optimizer_steps"] == {"optimizer": "own"}

@@ -156,7 +156,7 @@ class StateLayout:
         if isinstance(value, torch.Tensor) and value.ndim:
             slot = self._slot_of(value, path)
             tensors[slot] = value.detach()
-            return ["tensor", slot]
+            return ["tensor", slot, *(() if value.is_contiguous() else value.dim_order())]
         if isinstance(value, torch.Tensor):
             return ["scalar", value.item(), self._position_of(value.dtype), value.is_cpu]
         if isinstance(value, np.ndarray | np.generic):
@@ -177,8 +177,14 @@ class StateLayout:
         match encoded:
             case "known", position:
                 return self._known[position]
-            case "tensor", slot:
-                return self._slots[slot].view(buffers).to(self._slots[slot].dtype)
+            case "tensor", slot, *order:
+                tensor = self._slots[slot].view(buffers).to(self._slots[slot].dtype)
+                # The order of the axes in memory affects the rounding of decompositions.
+                return (
+                    tensor.permute(order).contiguous().permute(*np.argsort(order))
+                    if order
+                    else tensor
+                )
             case "scalar", value, dtype, is_cpu:
                 device = "cpu" if is_cpu else buffers.floats.device
                 return torch.scalar_tensor(value, dtype=self._known[dtype], device=device)
