@@ -1,5 +1,7 @@
 """A GPU has the CPU's events, and its results up to rounding."""
 
+import dataclasses
+
 import jax
 import numpy as np
 import pytest
@@ -155,7 +157,7 @@ def test_an_optimizer_that_runs_its_own_step(kind, report):
         scheduled = decentral.Optimizer(optimizer, schedule={"kind": scheduler, "every": 1})
         data, options = images()
         problem = decentral.Problem.from_torch(module, data, **options)
-        algorithm = {"kind": kind, "optimizer": scheduled}
+        algorithm = dataclasses.replace(METHODS[kind], optimizer=scheduled)
         return decentral.simulate(problem, "ring", algorithm, **settings(stop=40.0))
 
     result = assert_devices_agree(compute, FLOAT32, report)
