@@ -39,11 +39,15 @@ class _Draws(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class BatchReader:
-    """The source of each gradient's micro-batches and of the model's random key."""
+    """The source of each gradient's micro-batches and of the model's random key.
+
+    ``batch_sizes`` holds the samples in a micro-batch of each shard. None exceeds ``batch_size``.
+    """
 
     data: Sequence[Shard]
     sampling: str
     batch_size: int
+    batch_sizes: Sequence[int]
     accumulate: int
     is_full_batch: bool
     prefetcher: Prefetcher = field(default_factory=Prefetcher)
@@ -73,9 +77,9 @@ class BatchReader:
         return sorted(set(map(len, self.data)))
 
     @property
-    def has_unequal_full_batches(self) -> bool:
-        """Whether each batch holds all samples of a worker, and these numbers differ."""
-        return self.is_full_batch and len(self.distinct_sizes) > 1
+    def has_unequal_batches(self) -> bool:
+        """Whether the batches of some workers have fewer samples than ``batch_size``."""
+        return min(self.batch_sizes) < self.batch_size
 
     def read_with_jax_key(
         self, worker: int | jax.Array, stream: jax.Array, step: int | jax.Array
@@ -100,12 +104,16 @@ class BatchReader:
 
     def _request(self, worker: int, stream: HostStream, step: int) -> tuple[BatchRequest, HostKey]:
         shard = self.data[worker]
+        size = self.batch_sizes[worker]
+        takes_all = self.sampling == "shuffle" and size == len(shard) < self.batch_size
         most_steps = max(1, BLOCK_INDICES // (self.batch_size * self.accumulate))
         block_steps = min(stream.block_steps, most_steps)
         block, row = divmod(step, block_steps)
         if block not in stream.drawn:
             steps = (block * block_steps + np.arange(block_steps)).astype(np.uint32)
-            settings = self.sampling, self.batch_size, self.accumulate
+            # Each batch size is compiled, so small shards use only the seeds of a usual draw.
+            drawn_size = self.batch_size if takes_all or self.is_full_batch else size
+            settings = self.sampling, drawn_size, self.accumulate
             arrays = _draw_block(*settings, stream.key, steps, np.int32(len(shard)))
             stream.drawn = {block: _Draws(*map(np.asarray, arrays))}
         draws = stream.drawn[block]
@@ -114,6 +122,8 @@ class BatchReader:
         if self.is_full_batch or step == ALL_SAMPLES:
             positions = np.arange(len(shard))[None]
             seeds = seeds[:1]
+        elif takes_all:
+            positions = [np.random.default_rng(seed).permutation(size) for seed in seeds]
         request = BatchRequest(shard.dataset, list(map(shard.indices_at, positions)), seeds)
         return request, HostKey(draws.key_data[row], int(draws.model_seeds[row]))
 

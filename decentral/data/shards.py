@@ -270,7 +270,7 @@ def _as_datasets(data: list, collate: Callable | None) -> list[Dataset]:
     else:
         datasets = [as_dataset(part, name, collate) for name, part in zip(names, data, strict=True)]
     # A collate function may pad each batch differently, so its shapes are not compared.
-    if collate is None:
+    if not any(getattr(dataset, "collate", None) for dataset in datasets):
         _check_same_shapes(
             [(name, part) for name, part in zip(names, datasets, strict=True) if len(part)]
         )

@@ -164,7 +164,8 @@ def from_torch(
 
     Args:
         module: A ``torch.nn.Module``. A ``torch.compile`` wrapper is removed.
-        data: The training data, see :class:`ModelProblem`.
+        data: The training data, such as a ``DataLoader`` that is split among ``n`` workers, or a
+            list with one loader per worker. :class:`ModelProblem` describes all forms.
         loss: A function ``loss(module, batch)`` that returns the mean loss as a scalar tensor. The
             batch consists of tensors on the module's device. If ``loss`` is omitted, a default is
             chosen from the form of the data:

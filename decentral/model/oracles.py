@@ -174,7 +174,7 @@ class GradientOracles:
         # whenever all batches have the same shape.
         if (
             isinstance(model, JaxModel)
-            and not reader.has_unequal_full_batches
+            and not reader.has_unequal_batches
             and [size_class.fill for size_class in reader.typical] == [1.0]
         ):
             # The model's key has the same shape as the stream.
@@ -206,8 +206,10 @@ class GradientOracles:
         ]
         if None in dataset_bytes:  # Only a data set that consists of arrays knows its size.
             return "its samples are read by Python code"
-        if self.batches.has_unequal_full_batches and not self.model.independent_samples:
-            return "its workers' full batches differ in size"
+        is_full_batch = self.batches.is_full_batch
+        can_pad = is_full_batch and self.model.independent_samples
+        if self.batches.has_unequal_batches and not can_pad:
+            return f"its workers' {'full ' if is_full_batch else ''}batches differ in size"
         if self.copied_bytes > data_capacity_bytes():
             return TOO_MUCH_DATA
         return ""

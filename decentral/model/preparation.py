@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
-from decentral.data.datasets import Dataset, as_dataset
+from decentral.data.datasets import Dataset, Indexable, as_dataset
+from decentral.data.loaders import has_own_collate, is_loader, loaded_set, loaders_in
 from decentral.data.shards import Shard
-from decentral.errors import Conflict, check_flag, check_integer
+from decentral.errors import Conflict, check_flag, check_integer, warn
 from decentral.problem.conversion import check_single_set, without_users
 from decentral.problem.sampling import Sampling
 
 
-def held_out_set(data: Any, name: str, collate: Callable | None, training: Shard) -> Dataset | None:
-    """Convert the validation or the test data, whose samples must resemble ``training``."""
+def held_out_set(
+    data: Any, name: str, collate: Callable | None, training: Shard, loaders: Sequence[Any]
+) -> Dataset | None:
+    """Convert the validation or the test data, whose samples must resemble ``training``.
+
+    ``loaders`` are those of the training data.
+    """
     if data is None:
         return None
+    if is_loader(data):
+        return loaded_set(data, name)
+    if loaders_in(data):
+        message = f"All workers share one {name} set. Pass one loader, such as of a ConcatDataset."
+        raise Conflict(name, message)
     data = without_users(data)
     if isinstance(data, list | tuple):
         # With collate, the shapes of a batch say nothing about those of a sample.
@@ -25,13 +36,19 @@ def held_out_set(data: Any, name: str, collate: Callable | None, training: Shard
     dataset = as_dataset(data, name, collate)
     if not len(dataset):
         raise Conflict(name, f"The {name} set is empty. Pass at least one sample, or omit {name}.")
+    # Such a function may augment the samples or normalize them, and only the user knows which.
+    if collate is None and isinstance(dataset, Indexable) and any(map(has_own_collate, loaders)):
+        warn(
+            f"the collate_fn of the training loader is not applied to the {name} set. Pass that "
+            "set as a DataLoader, with a collate_fn if it needs one."
+        )
     return dataset
 
 
 def checked_batch_size(
     batch_size: int | str | None, shard_sizes: np.ndarray, sampling: Sampling, accumulate: int
 ) -> int:
-    """Resolve the batch size to a number, and check that every worker can fill a batch."""
+    """Return the number of samples in the largest micro-batch of any worker."""
     if batch_size == "full":
         if accumulate > 1:
             message = (
@@ -40,23 +57,12 @@ def checked_batch_size(
             )
             raise Conflict("problem.accumulate", message, got=accumulate)
         return int(shard_sizes.max())
-    smallest = int(shard_sizes.min())
-    name = "batch size"
     if batch_size is None:
-        name = "default batch size"
         # The shards of an even split differ by at most one sample.
         is_even = np.ptp(shard_sizes) <= 1
-        batch_size = min(32, smallest if is_even else int(np.median(shard_sizes)))
+        batch_size = min(32, int(shard_sizes.min() if is_even else np.median(shard_sizes)))
     batch_size = check_integer("problem.batch_size", batch_size)
-    if sampling == "shuffle" and batch_size > smallest:
-        raise Conflict(
-            "problem.batch_size",
-            f"The {name} is {batch_size}, but one worker has only {smallest} samples, so "
-            "shuffling cannot fill a batch. Use a smaller batch size, "
-            'or sampling="replacement".',
-            got=batch_size,
-        )
-    return batch_size
+    return min(batch_size, int(shard_sizes.max())) if sampling == "shuffle" else batch_size
 
 
 def evaluates_training(choice: bool | None, validation: Dataset | None, exact_loss: bool) -> bool:

@@ -43,12 +43,13 @@ def required_stages(problem: Any, method: str) -> Stages:
             "has only one stage with parameters. Add hidden layers, or list smaller parts "
             "in stages=[...]."
         )
-    elif problem.batches.has_unequal_full_batches:
+    elif problem.batches.has_unequal_batches:
         message = (
-            f"{method} needs batches of one size, but the workers' full batches differ. "
-            "Give a batch size."
+            f"{method} needs batches of one size, but those of the workers differ. Give all "
+            f"workers one batch size of at most {problem.shard_sizes.min()}."
         )
-        raise Conflict("problem.batch_size", message, "full")
+        got = "full" if problem.is_full_batch else problem.batch_size
+        raise Conflict("problem.batch_size", message, got)
     else:
         return problem.stages
     message = (

@@ -117,6 +117,9 @@ class StopAtSamples:
     :class:`StopAtGradients`. If the last gradient completes a round of local steps, the
     communication at the end of that round is included.
 
+    If the workers' batches differ in size, the conversion uses their mean. It is then exact only if
+    all workers compute equally many gradients. The metric ``samples`` is always exact.
+
     Args:
         samples: The number of samples, above 0.
     """
@@ -136,7 +139,7 @@ class StopAtEpochs:
     an asynchronous run, fast workers pass over their own data more often than slow ones.
 
     The number of epochs is converted to a number of gradients, and the run then ends as
-    with :class:`StopAtGradients`.
+    with :class:`StopAtGradients`. For batches of unequal sizes, see :class:`StopAtSamples`.
 
     Args:
         epochs: The number of passes over the data, above 0.

@@ -23,17 +23,13 @@ def shards(*sizes):
     [
         ((1, 20, 50), "replacement", 20),
         ((33, 40, 50), "shuffle", 32),
+        ((2, 40, 50), "shuffle", 32),
         ((12, 13, 13), "shuffle", 12),
     ],
 )
 def test_the_default_batch_follows_the_median_shard(sizes, sampling, batch_size):
     problem = Problem.from_loss(loss, np.zeros(2), shards(*sizes), sampling=sampling)
     assert problem.batch_size == batch_size
-
-
-def test_a_shard_that_cannot_fill_the_default_batch_is_rejected():
-    with raises_invalid("problem.batch_size", "is 32", "only 2 samples"):
-        Problem.from_loss(loss, np.zeros(2), shards(2, 40, 50))
 
 
 @pytest.mark.slow

@@ -82,11 +82,6 @@ def test_a_run_ends_with_the_gradient_that_uses_up_its_budget(stop, trace, sampl
         ),
         (regression, StopAtTokens(1e3), raises_invalid("stop.tokens", "tokens_per_sample")),
         (
-            lambda: regression((50, 50, 50, 9)),
-            StopAtEpochs(1),
-            raises_invalid("stop.epochs", "batch_size"),
-        ),
-        (
             lambda: [regression((size,) * 4, batch_size=1) for size in (50, 25)],
             StopAtEpochs(1),
             raises_invalid("stop.epochs", 100, 200),
