@@ -263,8 +263,8 @@ def test_a_client_of_one_sample_that_batch_norm_rejects_is_named(module, utils, 
 
 
 @pytest.mark.slow
-def test_an_augmented_loader_is_reproducible_and_can_be_pickled(torch, utils):
-    problem = regression(utils.DataLoader(Noisy(), 8, shuffle=True), n=2)
+def test_an_augmented_loader_is_reproducible_and_can_be_pickled(torch, utils, module):
+    problem = dc.Problem.from_torch(module, utils.DataLoader(Noisy(), 8, shuffle=True), n=2)
     first = problem.batch(1, 3)[0]
     torch.manual_seed(1)
     np.testing.assert_equal(pickle.loads(pickle.dumps(problem)).batch(1, 3)[0], first)
@@ -280,6 +280,6 @@ def test_a_folder_continues_to_a_later_stop_and_notices_drop_last(utils, module,
         return dc.compare(problem, "complete", {"sgd": dc.SGD(0.1)}, **options)["sgd"]
 
     compare(8, tmp_path)
-    np.testing.assert_equal(compare(16, tmp_path).model(), compare(16, None).model())
-    with pytest.raises(dc.InvalidInput, match="drop_last"):
+    np.testing.assert_equal(compare(16, tmp_path, resume=True).model(), compare(16, None).model())
+    with pytest.raises(dc.InvalidInput, match="differs in the problem"):
         compare(16, tmp_path, drop_last=True, resume=True)

@@ -272,7 +272,7 @@ def test_a_stochastic_loss_without_an_evaluation_function_warns():
         ("params", {"params": np.arange(3)}),
         ("params", {"params": np.full(3, np.nan)}),
         ("problem.compute_dtype", {"compute_dtype": "float16"}),
-        ("problem.batch_size", {"batch_size": 33}),
+        ("problem.batch_size", {"batch_size": 0}),
         ("problem.model_state", {"model_state": "shared"}),
         ("problem.accumulate", {"accumulate": 0}),
     ],
