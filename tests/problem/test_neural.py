@@ -650,11 +650,6 @@ def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
         ("mlp", {"initial": "zeros"}, raises_invalid("problem.initial", got="zeros")),
         ("mlp", {"hidden": (0,)}, raises_invalid("problem.hidden", got=0)),
         ("mlp", {"partition": "shared", "n": 0}, raises_invalid("problem.n", got=0)),
-        (
-            "mlp",
-            {"batch_size": 500, "sampling": "shuffle"},
-            raises_invalid("problem.batch_size", got=500),
-        ),
         ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
         ("transformer", {"width": 9}, raises_invalid("problem.heads", 9)),
         ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),

@@ -78,7 +78,7 @@ def _data_and_partition(dataset: DataSet, options: TrainingOptions) -> tuple[Any
     """Return the arguments ``data`` and ``partition`` of the problem."""
     if options.partition == "shared":
         return dataset.training, "shared"
-    # Shuffling needs a full batch on every worker.
+    # A worker that cannot fill a shuffled batch would rule out the batched executor.
     at_least = options.batch_size if options.sampling == "shuffle" and options.batch_size else 1
     # The partition is a function of the number of shards, because a pipeline has fewer
     # shards than workers.
