@@ -24,16 +24,16 @@ PREVIEW_ROWS = 256
 
 
 class Setting(NamedTuple):
-    """A number in a PyTorch parameter group, or the one at ``index`` in a tuple such as betas."""
+    """A number in a PyTorch parameter group, or the one at ``entry`` in a tuple such as betas."""
 
     group: int
     key: str
-    index: int | None = None
+    entry: int | None = None
 
     def of(self, groups: Sequence[Mapping[str, Any]]) -> Any:
         """Return its value."""
         value = groups[self.group].get(self.key)
-        return value if self.index is None else value[self.index]  # type: ignore[index]
+        return value if self.entry is None else value[self.entry]  # type: ignore[index]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -96,8 +96,7 @@ class PythonSchedule:
             InvalidInput: It fails at its first step.
         """
         source = self.source
-        is_function = not isinstance(source, Schedulers)
-        steps = ([source(step)] for step in itertools.count()) if is_function else source.rows()
+        steps = source.rows() if isinstance(source, Schedulers) else _rows_of(source)
         rows: list[list[float]] = []
         failure = ""
         # PyTorch warns that no optimizer steps between the rows.
@@ -113,8 +112,14 @@ class PythonSchedule:
         if not rows:
             message = f"The schedule must map a step to a rate, but at step 0 {failure}."
             raise Conflict("optimizer.schedule", message)
-        values, settings = (np.array(rows), ()) if is_function else source.columns(np.array(rows))
+        values, settings = np.array(rows), ()
+        if isinstance(source, Schedulers):
+            values, settings = source.columns(values)
         return Table(values.tobytes(), self.every, settings, failure)
+
+
+def _rows_of(function: Callable[[int], Any]) -> Iterator[list[Any]]:
+    return ([function(step)] for step in itertools.count())
 
 
 class _GroupsOnly:
@@ -202,7 +207,7 @@ class Schedulers:
         factor, values = np.hsplit(rows, [1])
         expected = np.repeat(values[:1], len(values), axis=0)
         expected[:, :n_rates] = factor * self.rates / unit
-        differs = ~np.isclose(values, expected, rtol=1e-9, atol=1e-12).all(axis=0)
+        differs = np.count_nonzero(~np.isclose(values, expected, 1e-9, 1e-12), axis=0) > 0
         settings = tuple(itertools.compress(self._settings, differs))
         return np.hstack([factor, values[:, differs]]), settings
 

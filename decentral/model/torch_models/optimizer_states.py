@@ -1,6 +1,6 @@
-"""The state of PyTorch optimizers as three arrays of fixed sizes, which a worker can store.
+"""The state of PyTorch optimizers as two arrays of fixed sizes, which a worker can store.
 
-Each tensor gets a *slot* in one of two flat arrays. Everything else is written as JSON, which
+Each tensor gets a *slot* in one of these. Everything else is written behind them as JSON, which
 refers to functions, classes and parameters by their position in a list of known objects. Reading a
 state therefore needs no pickle.
 """
@@ -36,11 +36,11 @@ class UnforeseenState(Exception):
 
 
 class Buffers(NamedTuple):
-    """The tensors of a state.
+    """The arrays of a state.
 
     Attributes:
         floats: The floating-point tensors that the parameters' dtype can hold.
-        raw: The bytes of the others.
+        raw: The bytes of the other tensors, followed by the text.
     """
 
     floats: torch.Tensor
@@ -66,83 +66,97 @@ class StateLayout:
     It grows with every state that it encodes, until :meth:`freeze` is called.
 
     Attributes:
-        places: The dictionaries that hold the state: the optimizers' attributes, defaults, states
-            and parameter groups.
-        initial: Their entries before the first step.
         sizes: The lengths of the two :class:`Buffers`.
-        text_bytes: The room for the JSON text.
     """
 
     def __init__(self, optimizers: Sequence[Any], dtype: torch.dtype) -> None:
         every = with_inner(optimizers)
+        # These are the dictionaries that hold the state.
         places = [
             place
             for each in every
             for place in (vars(each), each.defaults, each.state, *each.param_groups)
         ]
-        self.places: list[dict] = list({id(place): place for place in places}.values())
+        self._places: list[dict] = list({id(place): place for place in places}.values())
         lists = [each.param_groups for each in every]
         lists += [group["params"] for groups in lists for group in groups]
         hooks = [x for each in every for name, x in vars(each).items() if name.endswith("_hooks")]
-        self._known = [*parameters_of(every), *every, *self.places, *lists, *hooks]
+        self._known = [*parameters_of(every), *every, *self._places, *lists, *hooks]
         self._positions = {id(each): position for position, each in enumerate(self._known)}
         self._dtype = dtype
         self._slots: list[_Slot] = []
         self._slot_numbers: dict[tuple, int] = {}
         self._is_frozen = False
         self.sizes = [0, 0]
-        self.text_bytes = 0
-        self.initial, self.initial_tensors = self.entries()
+        self._text_bytes = 0
+        self._initial, self._initial_tensors = self.entries()
 
     def freeze(self) -> None:
         """Fix the sizes, with room for numbers that get more digits."""
         self._is_frozen = True
-        self.text_bytes = 2 * self.text_bytes + _SPARE_TEXT_BYTES
+        self._text_bytes = 2 * self._text_bytes + _SPARE_TEXT_BYTES
+        self.sizes[1] += self._text_bytes
 
     def entries(self) -> tuple[Entries, dict[int, torch.Tensor]]:
         """Return the present entries of the optimizers, and their tensors by slot."""
         entries = {}
         tensors: dict[int, torch.Tensor] = {}
-        for number, place in enumerate(self.places):
+        for number, place in enumerate(self._places):
             for key, value in place.items():
                 encoded_key = self._encoded(key, (), tensors)
                 name = f"{number} {encoded_key}"
                 entries[name] = [number, encoded_key, self._encoded(value, (name,), tensors)]
         if not self._is_frozen:
-            self.text_bytes = max(self.text_bytes, len(json.dumps(entries)))
+            self._text_bytes = max(self._text_bytes, len(json.dumps(entries)))
         return entries, tensors
 
     def name_of(self, place: dict, key: str) -> str:
         """Return the name of a dictionary's item among the entries."""
-        return f"{next(k for k, each in enumerate(self.places) if each is place)} {key}"
+        return f"{next(k for k, each in enumerate(self._places) if each is place)} {key}"
 
-    def changes(self, entries: Entries, before: Entries) -> Entries:
-        """Return the entries that differ from earlier ones, with None for the removed ones."""
-        changed = {name: entry for name, entry in entries.items() if entry != before.get(name)}
-        return changed | dict.fromkeys(before.keys() - entries.keys())
+    def initial_buffers(self, device: torch.device) -> Buffers:
+        """Return the state before the first step."""
+        buffers = Buffers(
+            torch.zeros(self.sizes[0], dtype=self._dtype, device=device),
+            torch.zeros(self.sizes[1], dtype=torch.uint8, device=device),
+        )
+        self._store_tensors(self._initial_tensors, buffers)
+        return buffers
 
-    def text(self, changes: Entries) -> np.ndarray:
-        """Return changes as ``text_bytes`` bytes."""
-        content = json.dumps(changes).encode()
-        if len(content) > self.text_bytes:
-            raise UnforeseenState
-        return np.frombuffer(content.ljust(self.text_bytes, b"\0"), np.uint8)
+    def load(self, buffers: Buffers) -> Entries:
+        """Give the optimizers a state, and return the entries that steps have changed.
 
-    def changes_in(self, text: np.ndarray) -> Entries:
-        """Invert :meth:`text`. Zeros mean that nothing has changed."""
-        return json.loads(text.tobytes().rstrip(b"\0") or b"{}")
-
-    def load(self, changes: Entries, buffers: Buffers) -> None:
-        """Give the optimizers a state, whose tensors are views of ``buffers`` where possible."""
-        for place in self.places:
+        Its tensors are views of ``buffers`` where possible.
+        """
+        changes = json.loads(self._text_of(buffers).cpu().numpy().tobytes().rstrip(b"\0") or "{}")
+        for place in self._places:
             place.clear()
-        for number, key, value in filter(None, (self.initial | changes).values()):
-            self.places[number][self._decoded(key, buffers)] = self._decoded(value, buffers)
+        for number, key, value in filter(None, (self._initial | changes).values()):
+            self._places[number][self._decoded(key, buffers)] = self._decoded(value, buffers)
+        return changes
 
-    def store(self, tensors: dict[int, torch.Tensor], buffers: Buffers) -> None:
-        """Copy into ``buffers`` the tensors that a step has not updated in place."""
+    def store(self, buffers: Buffers) -> None:
+        """Write the optimizers' state into ``buffers``.
+
+        Unchanged entries are left out, so that a continued run can have other hyperparameters.
+        """
+        entries, tensors = self.entries()
+        changes = {
+            name: entry for name, entry in entries.items() if entry != self._initial.get(name)
+        }
+        text = json.dumps(changes | dict.fromkeys(self._initial.keys() - entries.keys())).encode()
+        if len(text) > self._text_bytes:
+            raise UnforeseenState
+        self._store_tensors(tensors, buffers)
+        padded = bytearray(text.ljust(self._text_bytes, b"\0"))
+        self._text_of(buffers).copy_(torch.frombuffer(padded, dtype=torch.uint8))
+
+    def _text_of(self, buffers: Buffers) -> torch.Tensor:
+        return buffers.raw[-self._text_bytes :] if self._is_frozen else buffers.raw[:0]
+
+    def _store_tensors(self, tensors: dict[int, torch.Tensor], buffers: Buffers) -> None:
         views = ((self._slots[slot].view(buffers), tensor) for slot, tensor in tensors.items())
-        # A tensor may be the view of another slot, which is about to be overwritten.
+        # Most have been updated in place. Another may be the view of a slot that is overwritten.
         moved = [(view, tensor.clone()) for view, tensor in views if not _is_same(view, tensor)]
         for view, tensor in moved:
             view.copy_(tensor)

@@ -46,15 +46,13 @@ class TorchState(NamedTuple):
         clock: The number of updates, which a reset keeps.
         noise: The key of an optimizer that draws random numbers, or None.
         floats: The floating-point tensors.
-        raw: The bytes of the other tensors.
-        text: The other values that the steps have changed.
+        raw: The bytes of everything else.
     """
 
     clock: optax.ScaleByScheduleState
     noise: optax.AddNoiseState | None
     floats: jax.Array
     raw: jax.Array
-    text: jax.Array
 
 
 class TorchIterateState(TorchState):
@@ -76,9 +74,8 @@ def own_step(
         names = [str(member.name) for member in itertools.compress(groups.members, is_held)]
         key = is_held, params[names[0]].dtype.name if names else "float32"
         if key not in saved.machines:
-            shapes = [member.shape for member in groups.members]
             with jax.core.eval_context():
-                saved.machines[key] = _Machine(saved.rebuilt(), shapes, *key)
+                saved.machines[key] = _Machine(saved.rebuilt(), groups, *key)
         return saved.machines[key], names
 
     def init(params):
@@ -124,12 +121,18 @@ class _Machine:
     def __init__(
         self,
         optimizers: list[Any],
-        shapes: Sequence[tuple[int, ...]],
+        groups: TorchGroups,
         is_held: Sequence[bool],
         dtype: str,
     ) -> None:
         self._optimizers = optimizers
         self._groups = [group for each in optimizers for group in each.param_groups]
+        for working, group in zip(self._groups, groups.groups, strict=True):
+            if (
+                group.learning_rate
+            ):  # A warm-up may have set it to zero, which would void the trial.
+                working["lr"] = group.learning_rate
+        shapes = [member.shape for member in groups.members]
         self._dtype: torch.dtype = getattr(torch, dtype)
         every = parameters_of(optimizers)
         for parameter, shape in zip(every, shapes, strict=True):  # This takes no memory.
@@ -151,8 +154,7 @@ class _Machine:
 
     def initial_arrays(self) -> list[jax.Array]:
         """Return the arrays of a :class:`TorchState` before the first step."""
-        buffers = self._initial_buffers(torch.device("cpu"))
-        arrays = [*map(to_numpy, buffers), np.zeros(self._layout.text_bytes, np.uint8)]
+        arrays = map(to_numpy, self._layout.initial_buffers(torch.device("cpu")))
         # Zeros need not be part of the compiled program.
         return [jnp.asarray(x) if x.any() else jnp.zeros(x.shape, x.dtype) for x in arrays]
 
@@ -165,7 +167,7 @@ class _Machine:
         seed: jax.Array | None,
         *,
         is_scheduled: bool,
-    ) -> list[Any]:
+    ) -> list[jax.Array]:
         """Take a worker's step, and return its new flat parameters and the arrays of its state."""
         settings = {
             setting: value
@@ -179,30 +181,27 @@ class _Machine:
                     "ignores the lr of its groups, so no schedule or search sets it"
                 )
             # An optimizer changes all of these in place.
-            params, gradient, *tensors = (to_torch(each).clone() for each in (x, g, *arrays[:2]))
-            changes = self._layout.changes_in(np.asarray(arrays[2]))
+            params, gradient, *tensors = (to_torch(each).clone() for each in (x, g, *arrays))
             buffers = Buffers(*tensors)
             try:
                 with contextlib.nullcontext() if seed is None else seeded(int(seed), device):
-                    changes = self._step(params, gradient, changes, buffers, settings, is_scheduled)
-                text = self._layout.text(changes)
+                    self._step(params, gradient, buffers, settings, is_scheduled)
             except UnforeseenState:
                 reason = f"enlarges its state after its first {TRIAL_STEPS} steps"
                 raise self._refusal(reason) from None
-            return [*(to_jax(each, target) for each in (params, *buffers)), text]
+            return [to_jax(each, target) for each in (params, *buffers)]
 
     def _step(
         self,
         x: torch.Tensor,
         g: torch.Tensor,
-        changes: dict[str, Any],
         buffers: Buffers,
         settings: Mapping[Setting, float],
         is_scheduled: bool = False,
-    ) -> dict[str, Any]:
-        """Update ``x`` and ``buffers`` in place, and return the new changes of the state."""
+    ) -> None:
+        """Update ``x`` and ``buffers`` in place."""
         layout = self._layout
-        layout.load(changes, buffers)
+        changes = layout.load(buffers)
         given = {}
         for (number, key, index), value in settings.items():
             group = self._groups[number]
@@ -219,11 +218,9 @@ class _Machine:
         for (number, key), value in given.items():
             if self._groups[number][key] == value:
                 self._groups[number][key] = self._original[number][key]
-        entries, tensors = layout.entries()
-        layout.store(tensors, buffers)
+        layout.store(buffers)
         for optimizer in self._optimizers:
             optimizer.state.clear()  # The working copy must not keep the worker's memory.
-        return layout.changes(entries, layout.initial)
 
     @contextlib.contextmanager
     def _holding(self, x: torch.Tensor, g: torch.Tensor) -> Iterator[None]:
@@ -247,15 +244,6 @@ class _Machine:
     def _views(self, flat: torch.Tensor) -> list[torch.Tensor]:
         return list(map(torch.Tensor.view, flat.split(self.sizes), self._shapes))
 
-    def _initial_buffers(self, device: torch.device) -> Buffers:
-        floats, raw = self._layout.sizes
-        buffers = Buffers(
-            torch.zeros(floats, dtype=self._dtype, device=device),
-            torch.zeros(raw, dtype=torch.uint8, device=device),
-        )
-        self._layout.store(self._layout.initial_tensors, buffers)
-        return buffers
-
     def _refusal(self, reason: str) -> InvalidInput:
         return refusal(self._optimizers[-1], reason)
 
@@ -269,9 +257,7 @@ class _Machine:
         layout.freeze()
         ours = self._worker(start, g)
         other = self._worker(-start, 3 * g.flip(0))
-        for _ in range(_COMPARED_STEPS):
-            next(other)
-            actual = next(ours)
+        *_, (_, actual) = itertools.islice(zip(other, ours, strict=True), _COMPARED_STEPS)
         error = (actual - expected).nan_to_num().norm()
         if error > 1e-3 * (expected - start).nan_to_num().norm():
             raise self._refusal("keeps state outside of its attributes")
@@ -288,7 +274,7 @@ class _Machine:
         Return ``x`` after the compared steps, and whether the state has held a copy of it.
         """
         layout = self._layout
-        layout.load({}, self._initial_buffers(x.device))
+        layout.load(layout.initial_buffers(x.device))
         early = x
         largest = max(self._views(x), key=torch.numel, default=x)
         keeps_copy = self.is_random = False
@@ -313,10 +299,10 @@ class _Machine:
         self, start: torch.Tensor, g: torch.Tensor, settings: Mapping[Setting, float] | None = None
     ) -> Iterator[torch.Tensor]:
         """Yield the parameters of an imagined worker after each step."""
-        x, changes, buffers = start.clone(), {}, self._initial_buffers(start.device)
+        x, buffers = start.clone(), self._layout.initial_buffers(start.device)
         for step in itertools.count():
             with seeded(step, x.device):
-                changes = self._step(x, g.roll(step), changes, buffers, settings or {})
+                self._step(x, g.roll(step), buffers, settings or {})
             yield x
 
     def _undoes_changes(self, start: torch.Tensor, g: torch.Tensor) -> bool:
