@@ -1,5 +1,6 @@
 """Schedulers and own steps work with the rest of a study, and what cannot work is refused."""
 
+import json
 import pickle
 
 import numpy as np
@@ -379,3 +380,19 @@ def test_an_epoch_counts_the_batches_of_each_update(case):
     optimizers = rates_by_epoch(), dc.Optimizer("sgd", learning_rate=0.1, schedule=schedule)
     options = {"stop": 24.0, "problem": problem, "record": dc.Record(count=1)}
     assert_same(*(trained(module, build(each), **options) for each in optimizers), 1e-7)
+
+
+def test_a_stored_run_that_moved_an_unused_parameter_is_recognized(tmp_path):
+    module = recipes.network()
+    methods = {name: dc.SGD(optim.Adam(module.parameters())) for name in ("right", "wrong")}
+    dc.compare(problem_of(module), "path", methods, stop=9.0, record=RECORD, out=tmp_path / "run")
+    paths = tmp_path / "run/manifest.json", tmp_path / "run/summary.json"
+    manifest, summary = (json.loads(path.read_text()) for path in paths)
+    # Revision 16 had this warning in place of a repair.
+    summary["algorithms"]["wrong"]["warnings"] = [
+        "wrong: weight decay or momentum acted on parameters that only some batches use, such as a"
+    ]
+    for path, content in zip(paths, (manifest | {"revision": 16}, summary), strict=True):
+        path.write_text(json.dumps(content))
+    with pytest.warns(UserWarning, match=r"did not use them: wrong\. "):
+        dc.load(tmp_path / "run")
