@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import math
 from collections.abc import Mapping
 from typing import Any
 
+import jax
 import numpy as np
 
 from decentral._internal import ranks
 from decentral.algorithm.base import Algorithm, optimizers_of
 from decentral.analysis.events import where
 from decentral.errors import Conflict
-from decentral.optimizer.schedules import SHARED, WORKER_EPOCHS, LearningRateSchedule, with_table
+from decentral.optimizer.schedules import (
+    SHARED,
+    WORKER_EPOCHS,
+    LearningRateSchedule,
+    has_python_schedule,
+    is_schedule,
+    with_table,
+)
 from decentral.optimizer.tables import PythonSchedule, Table
 from decentral.optimizer.torch_groups import TorchGroups
 from decentral.simulation.budgets import round_gradients, schedule_positions
@@ -33,26 +40,31 @@ def prepared(setup: Setup, *, needs_own_step: bool = False) -> Setup:
     Raises:
         InvalidInput: A schedule ends before the run.
     """
-    algorithms = setup.algorithms
-    for name, first in optimizers_of(algorithms[0]).items():
-        kind, schedule = first.kind, first.arguments.get("schedule")
-        table = None
-        if schedule is not None and isinstance(schedule.kind, PythonSchedule):
-            table = _covering_table(setup, name, schedule)
-        if (table and table.settings) or (needs_own_step and name == "optimizer"):
-            kind = kind.with_own_step()
-        if table is None and kind is first.kind:
-            continue
-        changed = {id(each): copy.copy(each) for each in algorithms}
-        for algorithm in changed.values():
-            optimizer = vars(algorithm)[name] = copy.copy(optimizers_of(algorithm)[name])
-            optimizer.kind = kind
-            if table is not None:
-                tabulated = with_table(optimizer.arguments["schedule"], table)
-                optimizer.arguments = optimizer.arguments | {"schedule": tabulated}
-        algorithms = tuple(changed[id(each)] for each in algorithms)
-    is_same = algorithms is setup.algorithms
-    return setup if is_same else dataclasses.replace(setup, algorithms=algorithms)
+    first = setup.algorithms[0]
+    if not (needs_own_step or has_python_schedule(first)):
+        return setup
+    tables = {
+        path: _covering_table(setup, path[0].name, node)
+        for path, node in jax.tree.leaves_with_path(first, is_leaf=is_schedule)
+        if is_schedule(node) and isinstance(node.kind, PythonSchedule)
+    }
+    names = {path[0].name for path, table in tables.items() if table.settings}
+    names |= {"optimizer"} if needs_own_step else set()
+    kinds = {name: vars(first)[name].kind.with_own_step() for name in names}
+
+    def changed(algorithm: Algorithm) -> Algorithm:
+        algorithm = jax.tree.map_with_path(
+            lambda path, node: with_table(node, tables[path]) if path in tables else node,
+            algorithm,
+            is_leaf=is_schedule,
+        )
+        for name, kind in kinds.items():
+            vars(algorithm)[name].kind = kind  # The map has copied the optimizer.
+        return algorithm
+
+    distinct = {id(each): each for each in setup.algorithms}
+    copies = {key: changed(each) for key, each in distinct.items()}
+    return dataclasses.replace(setup, algorithms=tuple(copies[id(x)] for x in setup.algorithms))
 
 
 def _covering_table(setup: Setup, name: str, schedule: LearningRateSchedule) -> Table:
@@ -74,7 +86,7 @@ def _covering_table(setup: Setup, name: str, schedule: LearningRateSchedule) -> 
 def _steps_of(setup: Setup, name: str, schedule: LearningRateSchedule) -> int:
     """Return the number of positions of a schedule that the busiest optimizer reaches."""
     trace = setup.trace
-    if name != "optimizer":
+    if name == "outer_optimizer":
         if schedule.unit == WORKER_EPOCHS:
             message = "An outer optimizer reads no batches. Set every to a number of outer steps."
             raise Conflict(f"{name}.schedule.every", message)
