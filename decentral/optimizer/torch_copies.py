@@ -28,7 +28,7 @@ class SavedOptimizers:
         self._count = len(optimizers)
         self.machines: dict[tuple, Any] = {}
         every = with_inner(optimizers)
-        empty = {}
+        empty: dict[int, Any] = {}
         for parameter in parameters_of(optimizers):
             stand_in = empty[id(parameter)] = torch.empty(0).as_subclass(type(parameter))
             vars(stand_in.requires_grad_(parameter.requires_grad)).update(vars(parameter))
@@ -41,6 +41,11 @@ class SavedOptimizers:
             return result
 
         self._stored = _recast(every, stored, empty)
+        # deepcopy has listed the objects that it has copied under this key.
+        tensors = filter(torch.is_tensor, empty.get(id(empty), ()))
+        storages = {p.untyped_storage().data_ptr() for p in parameters_of(optimizers) if p.numel()}
+        if any(tensor.untyped_storage().data_ptr() in storages for tensor in tensors):
+            raise refusal(optimizers[0], "holds views of its parameters, such as their data")
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"machines": {}}
@@ -92,7 +97,7 @@ def _check(optimizer: Any, addresses: Iterable[int]) -> None:
 
 def _recast(objects: list[Any], create: Callable[[Any], Any], copies: dict[int, Any]) -> list[Any]:
     """Copy the attributes of objects, which may refer to each other, into objects of new types."""
-    copies = copies | {id(each): create(each) for each in objects}
+    copies |= {id(each): create(each) for each in objects}
     # A scheduler replaces `step` with a function that refers to the original.
     attributes = [
         {name: item for name, item in vars(each).items() if name not in ("step", "original_class")}

@@ -48,7 +48,11 @@ def prepared(setup: Setup, *, needs_own_step: bool = False) -> Setup:
         for path, node in jax.tree.leaves_with_path(first, is_leaf=is_schedule)
         if is_schedule(node) and isinstance(node.kind, PythonSchedule)
     }
-    names = {path[0].name for path, table in tables.items() if table.settings}
+    names = {
+        path[0].name
+        for path, table in tables.items()
+        if any(setting.key != "lr" for setting in table.settings)
+    }
     names |= {"optimizer"} if needs_own_step else set()
     kinds = {name: vars(first)[name].kind.with_own_step() for name in names}
 

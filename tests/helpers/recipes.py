@@ -59,6 +59,8 @@ class Unusual(optim.Optimizer):
         super().__init__(params, {"lr": lr, "calls": 0})
         self.norms = collections.deque(maxlen=3)
         self.masks = {p: torch.arange(p.numel()).view(p.shape) % 5 > 0 for p in self.parameters()}
+        self.totals = {p: torch.zeros_like(p) for p in self.parameters()}
+        self.listed_totals = list(self.totals.values())
 
     def parameters(self):
         return [p for group in self.param_groups for p in group["params"]]
@@ -67,6 +69,8 @@ class Unusual(optim.Optimizer):
     def step(self, closure=None):
         used = [p for p in self.parameters() if p.grad is not None]
         self.norms.append(np.sqrt(sum(p.grad.square().sum().item() for p in used)))
+        for total in self.listed_totals:
+            total *= 0.5
         for group in self.param_groups:
             group["calls"] += 1
             for p in (p for p in group["params"] if p.grad is not None):
@@ -77,7 +81,8 @@ class Unusual(optim.Optimizer):
                 state["new"], state["old"] = p.grad.clone(), state["new"]
                 state["flips"] += state["count"] % 2
                 rate = group["lr"] * min(1, group["calls"] / 4) / (1 + np.mean(self.norms))
-                direction = (state["new"] + state["old"]) / (1 + state["flips"]).sqrt()
+                self.totals[p] += state["old"]
+                direction = (state["new"] + self.totals[p]) / (1 + state["flips"]).sqrt()
                 p.data = p.data - rate * direction * self.masks[p]
 
 
@@ -112,7 +117,9 @@ class Learner:
         self.steps += 1
         if schedule := self.arguments.get("schedule"):
             every = self.epoch if schedule["every"] == "epoch" else schedule["every"]
-            if self.steps % every == 0:
+            if hasattr(schedule["kind"], "step_update"):
+                schedule["kind"].step_update(self.steps)
+            elif self.steps % every == 0:
                 schedule["kind"].step()
 
     @property

@@ -45,6 +45,28 @@ def common_floor(module):
     return optimizer, {"schedule": {"kind": scheduler, "every": "epoch"}}
 
 
+class SecondBeta:
+    """A scheduler like those of timm, which is told the number of updates."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    def step(self, epoch):
+        pass
+
+    def step_update(self, updates):
+        self.optimizer.param_groups[0]["betas"] = 0.9, 1 - 0.5 / updates
+
+
+def second_beta(module):
+    optimizer, _ = adamw(module)
+    return optimizer, {"schedule": {"kind": SecondBeta(optimizer), "every": 1}}
+
+
+def only_decay(module):
+    return optim.SGD(module.parameters(), lr=0.1, weight_decay=0.3), {}
+
+
 def unusual(module):
     return recipes.Unusual(recipes.groups(module)), {"clip": 0.8}
 
@@ -70,11 +92,13 @@ INGREDIENTS = {
     "milestones": (milestones, None, "translated"),
     "by_epoch": (by_epoch, rarely, "translated"),
     "one_cycle": (one_cycle, None, "own"),
-    "common_floor": (common_floor, None, "own"),
+    "common_floor": (common_floor, None, "translated"),
     "unusual": (unusual, rarely, "own"),
     "adagrad": (adagrad, None, "own"),
     "never_used": (adamw, lambda inputs: False, "translated"),
     "rarely_used": (adamw, rarely, "own"),
+    "only_decay": (only_decay, lambda inputs: len(inputs) == 2, "own"),
+    "second_beta": (second_beta, None, "own"),
     "mostly_used": (milestones, mostly, "own"),
 }
 
@@ -82,7 +106,7 @@ INGREDIENTS = {
 @pytest.mark.sample(
     *("function-a2cid2", "by_epoch-a2cid2", "by_epoch-all_reduce", "one_cycle-all_reduce"),
     *("common_floor-diloco", "unusual-a2cid2", "rarely_used-all_reduce", "mostly_used-diloco"),
-    "adagrad-diloco",
+    *("adagrad-diloco", "second_beta-all_reduce", "only_decay-all_reduce"),
 )
 @pytest.mark.parametrize("method", ["all_reduce", "diloco", "a2cid2"])
 @pytest.mark.parametrize("ingredient", INGREDIENTS)
@@ -107,4 +131,6 @@ def test_an_ingredient_equals_a_plain_loop(ingredient, method, request):
     epochs = list(map(len, loaders))
     expected = recipes.plain_loop(method, module, recipe, problem, result.trace, epochs, seed)
     np.testing.assert_allclose(recipes.flat(result, module), expected, atol=1e-5)
-    assert result.info["optimizer_steps"] == {"optimizer": expected_step}
+    # In an all-reduce, one worker's gradient suffices, so the step depends on the seed's batches.
+    if method != "all_reduce" or ingredient not in ("rarely_used", "mostly_used"):
+        assert result.info["optimizer_steps"] == {"optimizer": expected_step}

@@ -243,8 +243,9 @@ def test_small_clients_train_as_in_pytorch(torch, module, clients):
     "algorithm", [dc.SGD(0.1), dc.FedAvg(0.1, local_steps=5)], ids=["all_reduce", "fedavg"]
 )
 def test_a_stop_in_epochs_counts_the_samples_of_small_clients(module, clients, algorithm):
-    result = run(dc.Problem.from_torch(module, clients), algorithm, dc.StopAtEpochs(2.4))
-    assert result.metrics["samples"][0, -1] == 2.4 * 50 == 5 * (3 + 5 + 8 + 8)
+    result = run(dc.Problem.from_torch(module, clients), algorithm, dc.StopAtEpochs(15))
+    epoch = sum(len(loader) * min(8, len(loader.dataset)) for loader in clients)
+    assert result.metrics["samples"][0, -1] == 15 * epoch == 35 * (3 + 5 + 8 + 8)
 
 
 @pytest.mark.slow

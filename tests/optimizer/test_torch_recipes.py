@@ -23,7 +23,8 @@ def problem_of(module, **options):
 
 
 def trained(module, algorithm, stop=9.0, problem=None, **options):
-    options.setdefault("record", dc.Record(times_s=[t for t in RECORD.times_s if t <= stop]))
+    if "record" not in options:
+        options["record"] = dc.Record(times_s=[t for t in RECORD.times_s if t <= stop])
     return dc.simulate(problem or problem_of(module), "path", algorithm, stop=stop, **options)
 
 
@@ -131,6 +132,31 @@ def test_every_way_of_collecting_gradients_keeps_a_missing_one(kind):
     assert_same(*results, 1e-6)
 
 
+def test_an_all_reduce_keeps_its_translation_while_any_worker_uses_a_parameter(late):
+    module, _ = late
+    result = trained(module, dc.SGD(optim.AdamW(module.parameters())))
+    assert result.info["optimizer_steps"] == {"optimizer": "translated"}
+
+
+def test_the_gradient_of_a_scalar_is_not_missing_if_it_is_a_negative_zero():
+    module = recipes.network()
+    module.scale = torch.nn.Parameter(torch.ones(()))
+
+    def loss(module, batch):
+        return module(batch[0]).mean() + module.scale * -0.0
+
+    optimizer = optim.Adagrad([module.scale], weight_decay=0.1)
+    result = trained(module, dc.SGD(optimizer), 3.0, problem_of(module, loss=loss))
+    assert result.model()["scale"] < 1
+
+
+def test_an_own_step_continues_with_other_hyperparameters():
+    module = recipes.network()
+    begun = trained(module, dc.SGD(optim.RMSprop(module.parameters(), lr=0.02)), 3.0)
+    slower = dc.SGD(optim.RMSprop(module.parameters(), lr=1.2345e-12, alpha=0.123))
+    assert_same(trained(module, slower, resume_from=begun), begun, 1e-7)
+
+
 def test_a_gradient_that_is_zero_is_not_missing():
     module = recipes.network()
     torch.nn.init.zeros_(module.last.weight)
@@ -228,9 +254,10 @@ def test_an_own_step_serves_wherever_its_translation_does(use):
     assert_same(*(trained(module, each, cluster=cluster) for each in algorithms), 1e-5)
 
 
-def test_a_run_inside_autocast_uses_the_current_weights():
+@pytest.mark.parametrize("compute_dtype", ["bfloat16", None])
+def test_the_users_own_autocast_changes_nothing(compute_dtype):
     module = recipes.network()
-    problem = problem_of(module, compute_dtype="bfloat16")
+    problem = problem_of(module, compute_dtype=compute_dtype)
     algorithm = dc.SGD(optim.RMSprop(module.parameters()))
     with torch.autocast("cpu", torch.bfloat16):
         inside = trained(module, algorithm, problem=problem)
@@ -290,10 +317,25 @@ def with_history(first_step):
     return stepping(remember)
 
 
+def with_views():
+    flat = torch.zeros(2)
+    return stepping(
+        lambda self, p: p.sub_(self.flat.add_(0.1)[0] + self.view), flat=flat, view=flat[1:]
+    )
+
+
+def with_closure(params):
+    optimizer = stepping(lambda self, p: p.sub_(self.rate()))(params)
+    optimizer.rate = lambda: optimizer.param_groups[0]["lr"]
+    return optimizer
+
+
 OTHER = torch.nn.Parameter(torch.ones(1))
 REFUSED = {
     "closure": lambda: optim.LBFGS,
     "outside of its attributes": with_global_count,
+    "shared views": with_views,
+    "refers to the original": lambda: with_closure,
     "keeps growing": lambda: with_history(1),
     "enlarges its state": lambda: with_history(15),
     "holds a module": lambda: stepping(print, model=torch.nn.Linear(1, 1)),
@@ -315,6 +357,15 @@ def test_what_a_copy_would_get_wrong_is_refused():
     by_address = stepping(print, factors={id(module.last.bias): 2.0})
     with raises_invalid("optimizer", "id()"):
         dc.SGD(by_address(module.parameters()))
+    with raises_invalid("optimizer", "views of its parameters"):
+        dc.SGD(stepping(print, views=[module.last.bias.data])(module.parameters()))
+    module.first.requires_grad_(False)
+    norm = stepping(
+        lambda self, p: p.grad is None or p.mul_(self.param_groups[0]["params"][0].norm())
+    )
+    with raises_invalid("optimizer", "frozen"):
+        trained(module, dc.SGD(norm(module.parameters())))
+    module.requires_grad_(True)
     fixed = stepping(lambda self, p: p.sub_(0.1 * p.grad))(module.parameters())
     with raises_invalid("optimizer", "ignores the lr"):
         trained(module, dc.SGD(dc.Optimizer(fixed, learning_rate=0.3)))
@@ -361,6 +412,17 @@ def test_workers_that_share_a_count_need_equal_epochs(method):
     problem = dc.Problem.from_torch(module, [recipes.samples(8), recipes.samples(12)], batch_size=4)
     with raises_invalid("optimizer.schedule.every", "2 to 3 batches", "every=k"):
         trained(module, method(rates_by_epoch()), problem=problem)
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_a_stop_in_epochs_takes_the_steps_of_a_loader(drop_last):
+    module = recipes.network()
+    samples = torch.utils.data.TensorDataset(*recipes.samples(20))
+    loader = torch.utils.data.DataLoader(samples, 4, drop_last=drop_last)
+    problem = dc.Problem.from_torch(module, loader, n=2)
+    result = trained(module, dc.SGD(0.1), dc.StopAtEpochs(3), problem, record=dc.Record(count=1))
+    assert result.metrics["gradients"][0, -1] == 2 * 3 * (2 if drop_last else 3)
+    assert result.metrics["epochs"][0, -1] == 3
 
 
 @pytest.mark.sample("fedavg", "accumulate")

@@ -10,6 +10,8 @@ from __future__ import annotations
 import enum
 import json
 import math
+import re
+import sys
 import types
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -26,9 +28,12 @@ _CONSTANTS = (
 )
 _ALIGNMENT_BYTES = 16
 _SPARE_TEXT_BYTES = 1024
+_NUMBER = re.compile(r"-?(\d[\d.e+-]*|Infinity)|NaN|true|false|null")
 
 Entries = dict[str, Any]
 """The encoded key and value of each item, by the number of its dictionary and by its key."""
+_Tensors = dict[tuple, tuple[int, torch.Tensor]]
+"""Each tensor with its slot, by its place in memory."""
 
 
 class UnforeseenState(Exception):
@@ -89,10 +94,11 @@ class StateLayout:
         self._is_frozen = False
         self.sizes = [0, 0]
         self._text_bytes = 0
-        self._initial, self._initial_tensors = self.entries()
+        self._initial, tensors = self.entries()
+        self._initial_tensors = {slot: tensor.detach().clone() for slot, tensor in tensors.items()}
 
     def freeze(self) -> None:
-        """Fix the sizes, with room for numbers that get more digits."""
+        """Fix the sizes, with room for lists of numbers that still grow."""
         self._is_frozen = True
         self._text_bytes = 2 * self._text_bytes + _SPARE_TEXT_BYTES
         self.sizes[1] += self._text_bytes
@@ -100,15 +106,17 @@ class StateLayout:
     def entries(self) -> tuple[Entries, dict[int, torch.Tensor]]:
         """Return the present entries of the optimizers, and their tensors by slot."""
         entries = {}
-        tensors: dict[int, torch.Tensor] = {}
+        tensors: _Tensors = {}
         for number, place in enumerate(self._places):
             for key, value in place.items():
                 encoded_key = self._encoded(key, (), tensors)
                 name = f"{number} {encoded_key}"
                 entries[name] = [number, encoded_key, self._encoded(value, (name,), tensors)]
         if not self._is_frozen:
-            self._text_bytes = max(self._text_bytes, len(json.dumps(entries)))
-        return entries, tensors
+            # The size must not depend on the values, which a continued run may change.
+            longest = _NUMBER.sub(repr(-sys.float_info.max), json.dumps(entries))
+            self._text_bytes = max(self._text_bytes, len(longest))
+        return entries, dict(tensors.values())
 
     def name_of(self, place: dict, key: str) -> str:
         """Return the name of a dictionary's item among the entries."""
@@ -157,19 +165,24 @@ class StateLayout:
     def _store_tensors(self, tensors: dict[int, torch.Tensor], buffers: Buffers) -> None:
         views = ((self._slots[slot].view(buffers), tensor) for slot, tensor in tensors.items())
         # Most have been updated in place. Another may be the view of a slot that is overwritten.
-        moved = [(view, tensor.clone()) for view, tensor in views if not _is_same(view, tensor)]
+        moved = [
+            (view, tensor.detach().clone()) for view, tensor in views if not _is_same(view, tensor)
+        ]
         for view, tensor in moved:
             view.copy_(tensor)
 
-    def _encoded(self, value: Any, path: tuple, tensors: dict[int, torch.Tensor]) -> Any:
+    def _encoded(self, value: Any, path: tuple, tensors: _Tensors) -> Any:
         cls = type(value)
         if cls in _PLAIN:
             return value
         if id(value) in self._positions or isinstance(value, _CONSTANTS):
             return ["known", self._position_of(value)]
         if isinstance(value, torch.Tensor) and value.ndim:
-            slot = self._slot_of(value, path)
-            tensors[slot] = value.detach()
+            # A tensor that is listed in several places must remain one tensor.
+            memory = value.data_ptr(), value.shape, value.stride(), value.dtype
+            if memory not in tensors:
+                tensors[memory] = self._slot_of(value, path), value
+            slot, _ = tensors[memory]
             return ["tensor", slot, *(() if value.is_contiguous() else value.dim_order())]
         if isinstance(value, torch.Tensor):
             return ["scalar", value.item(), self._position_of(value.dtype), value.is_cpu]
@@ -216,6 +229,8 @@ class StateLayout:
         if id(constant) not in self._positions:
             if self._is_frozen:
                 raise UnforeseenState
+            if _refers_to_original(constant):
+                raise TypeError("it holds a function that refers to the original, unlike a method")
             self._positions[id(constant)] = len(self._known)
             self._known.append(constant)
         return self._positions[id(constant)]
@@ -233,6 +248,15 @@ class StateLayout:
             self._slot_numbers[key] = len(self._slots)
             self._slots.append(_Slot(is_raw, start, start + length, tensor.shape, tensor.dtype))
         return self._slot_numbers[key]
+
+
+def _refers_to_original(constant: Any) -> bool:
+    """Return whether a function has captured an optimizer or a tensor, which a copy would share."""
+    if not isinstance(constant, types.FunctionType):
+        return False
+    captured = [cell.cell_contents for cell in constant.__closure__ or ()]
+    captured += constant.__defaults__ or ()
+    return any(isinstance(each, torch.optim.Optimizer | torch.Tensor) for each in captured)
 
 
 def _is_same(view: torch.Tensor, tensor: torch.Tensor) -> bool:

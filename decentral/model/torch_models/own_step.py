@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -135,8 +135,10 @@ class _Machine:
         shapes = [member.shape for member in groups.members]
         self._dtype: torch.dtype = getattr(torch, dtype)
         every = parameters_of(optimizers)
-        for parameter, shape in zip(every, shapes, strict=True):  # This takes no memory.
-            parameter.data = torch.zeros((), dtype=self._dtype).expand(shape)
+        # The values of the parameters that are not held are unknown, and take no memory.
+        for parameter, shape in zip(every, shapes, strict=True):
+            parameter.data = torch.full((), torch.nan, dtype=self._dtype).expand(shape)
+        self._holds_all = all(is_held)
         self._params = list(itertools.compress(every, is_held))
         self._shapes = list(itertools.compress(shapes, is_held))
         self.sizes = list(map(math.prod, self._shapes))
@@ -255,12 +257,14 @@ class _Machine:
         start, g = self._examples(device)
         expected, keeps_copy = self._grow_layout(start.clone(), g)
         layout.freeze()
+        if not (self._holds_all or expected.isfinite().all()):
+            raise self._refusal("reads parameters that are frozen or belong to another stage")
         ours = self._worker(start, g)
         other = self._worker(-start, 3 * g.flip(0))
         *_, (_, actual) = itertools.islice(zip(other, ours, strict=True), _COMPARED_STEPS)
         error = (actual - expected).nan_to_num().norm()
         if error > 1e-3 * (expected - start).nan_to_num().norm():
-            raise self._refusal("keeps state outside of its attributes")
+            raise self._refusal("keeps state outside of its attributes, or in shared views")
         self.has_iterate = keeps_copy and self._undoes_changes(start, g)
 
     def _examples(self, device: torch.device) -> torch.Tensor:
@@ -274,7 +278,7 @@ class _Machine:
         Return ``x`` after the compared steps, and whether the state has held a copy of it.
         """
         layout = self._layout
-        layout.load(layout.initial_buffers(x.device))
+        _move(layout.entries()[1].values(), x.device)
         early = x
         largest = max(self._views(x), key=torch.numel, default=x)
         keeps_copy = self.is_random = False
@@ -329,6 +333,16 @@ class _Machine:
                 *_, x = itertools.islice(self._worker(start, g, settings), _COMPARED_STEPS)
                 ends.append(x)
             return torch.equal(*ends) and not torch.equal(ends[0], start)
+
+
+def _move(tensors: Iterable[torch.Tensor], device: torch.device) -> None:
+    """Move tensors to a device in place, so that those which share memory still do."""
+    moved = {}
+    for tensor in [each for each in tensors if each.device != device]:
+        old = tensor.untyped_storage()
+        _, new = moved.setdefault(old.data_ptr(), (old, old.to(device=device)))
+        view = new, tensor.storage_offset(), tensor.shape, tensor.stride()
+        tensor.data = tensor.new_empty(0, device=device).set_(*view)
 
 
 class _Watch(compat.dispatch_mode_class()):
