@@ -412,3 +412,10 @@ def load_into(model: Any, params: PyTree, state: PyTree) -> Any:
         "model and its state"
     )
     raise InvalidInput("model", type(model).__name__, allowed)
+
+
+def own_step(groups: Any, learning_rate: Any, schedule: Any) -> Any:
+    """Return the optax transformation in which PyTorch optimizers run their own step."""
+    from decentral.model.torch_models.own_step import transformation_of
+
+    return transformation_of(groups, learning_rate, schedule)

@@ -59,7 +59,7 @@ class TorchIterateState(TorchState):
     """The state of an optimizer that would undo a change of the parameters."""
 
 
-def own_step(
+def transformation_of(
     groups: TorchGroups, learning_rate: float | jax.Array, schedule: LearningRateSchedule | None
 ) -> optax.GradientTransformation:
     """Return the optimizers of matched groups, with a new leading learning rate."""
