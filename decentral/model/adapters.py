@@ -416,6 +416,5 @@ def load_into(model: Any, params: PyTree, state: PyTree) -> Any:
 
 def own_step(groups: Any, learning_rate: Any, schedule: Any) -> Any:
     """Return the optax transformation in which PyTorch optimizers run their own step."""
-    from decentral.model.torch_models.own_step import transformation_of
-
-    return transformation_of(groups, learning_rate, schedule)
+    steps = _adapter("torch", "Optimizer", "own_step")
+    return steps.transformation_of(groups, learning_rate, schedule)
