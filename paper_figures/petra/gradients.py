@@ -40,8 +40,9 @@ class FixedOrder(BatchReader):
 class SameBatches(ModelProblem):
     @cached_property
     def batches(self):
+        sizes = [self.batch_size] * len(self.data)
         return FixedOrder(
-            self.data, self.sampling, self.batch_size, self.accumulate, is_full_batch=False
+            self.data, self.sampling, self.batch_size, sizes, self.accumulate, is_full_batch=False
         )
 
 

@@ -88,8 +88,9 @@ class RecordedBatches(BatchReader):
 class Recorded(ModelProblem):
     @functools.cached_property
     def batches(self):
+        sizes = [self.batch_size] * len(self.data)
         return RecordedBatches(
-            self.data, self.sampling, self.batch_size, self.accumulate, is_full_batch=False
+            self.data, self.sampling, self.batch_size, sizes, self.accumulate, is_full_batch=False
         )
 
 
