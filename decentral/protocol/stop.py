@@ -117,8 +117,7 @@ class StopAtSamples:
     :class:`StopAtGradients`. If the last gradient completes a round of local steps, the
     communication at the end of that round is included.
 
-    If the workers' batches differ in size, the conversion uses their mean. It is then exact only if
-    all workers compute equally many gradients. The metric ``samples`` is always exact.
+    Batches of unequal sizes need synchronous rounds in which all workers take part.
 
     Args:
         samples: The number of samples, above 0.

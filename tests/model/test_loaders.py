@@ -249,6 +249,15 @@ def test_a_stop_in_epochs_counts_the_samples_of_small_clients(module, clients, a
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("algorithm", [dc.Gossip(0.1), dc.FedAvg(0.1, clients=2)])
+def test_a_stop_in_epochs_is_refused_if_chance_decides_whose_batches_count(
+    module, clients, algorithm
+):
+    with raises_invalid("stop.epochs", "batch_size"):
+        run(dc.Problem.from_torch(module, clients), algorithm, dc.StopAtEpochs(1))
+
+
+@pytest.mark.slow
 @pytest.mark.xslow
 def test_gossip_counts_the_samples_of_each_worker(utils, whole, module):
     problem = dc.Problem.from_torch(module, utils.DataLoader(whole, 8), partition=PARTS)
