@@ -111,3 +111,25 @@ def test_a_model_trains_live_and_is_verified(pool, build, algorithm, protocol):
     assert verification.runs[0].rounding == pytest.approx(0, abs=1e-5)
     assert result.metrics["loss"][0, -1] < result.metrics["loss"][0, 0]
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(result.model()))
+
+
+@pytest.mark.xslow
+def test_a_live_run_that_moves_an_unused_parameter_says_so_and_is_verified(pool):
+    torch = pytest.importorskip("torch")
+
+    class Net(torch.nn.Linear):
+        def forward(self, inputs):
+            return inputs @ self.weight.T + (self.bias if inputs[0, 0] > 0 else 0)
+
+    torch.manual_seed(0)
+    module = Net(3, 2)
+    with pytest.warns(UserWarning, match="steps that did not use it"):
+        result = live(
+            dc.Problem.from_torch(module, DATA, n=2, batch_size=8),
+            dc.topology.named("path", n=2),
+            dc.Gossip(torch.optim.AdamW(module.parameters())),
+            stop=dc.StopAtGradients(24),
+            record=dc.Record(count=2, evaluate=False),
+            processes=Processes(pool),
+        )
+    assert verify(result, launcher=pool)
