@@ -63,7 +63,7 @@ def with_inner(optimizers: Iterable[Any]) -> list[Any]:
     """Return optimizers, followed by those that they wrap, as Lookahead does."""
     base = sys.modules["torch.optim"].Optimizer
     found = list(optimizers)
-    for optimizer in found:  # The list grows.
+    for optimizer in found:  # The loop also visits the inner optimizers that it appends.
         found += [x for x in vars(optimizer).values() if isinstance(x, base) and x not in found]
     return found
 

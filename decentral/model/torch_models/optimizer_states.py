@@ -223,7 +223,9 @@ class StateLayout:
                 return {self._decoded(k, buffers): self._decoded(x, buffers) for k, x in pairs}
         tag, *items = encoded
         items = [self._decoded(item, buffers) for item in items]
-        return _rebuilt(*items) if tag == "object" else tuple(items) if tag == "tuple" else items
+        if tag == "object":
+            return _rebuilt(*items)
+        return tuple(items) if tag == "tuple" else items
 
     def _position_of(self, constant: Any) -> int:
         if id(constant) not in self._positions:
