@@ -261,7 +261,7 @@ def test_a_stop_in_epochs_is_refused_if_chance_decides_whose_batches_count(
 @pytest.mark.xslow
 def test_gossip_counts_the_samples_of_each_worker(utils, whole, module):
     problem = dc.Problem.from_torch(module, utils.DataLoader(whole, 8), partition=PARTS)
-    result = run(problem, dc.Gossip(0.1), dc.StopAtSamples(240))
+    result = run(problem, dc.Gossip(0.1), dc.StopAtGradients(40))
     assert result.metrics["samples"][0, -1] == result.trace.gradients_of_workers @ [3, 5, 8, 8]
 
 
