@@ -200,11 +200,7 @@ class GradientOracles:
         """
         if not self.model.is_traceable:
             return "its gradient is not computed by JAX"
-        dataset_bytes = [
-            dataset.array_bytes
-            for dataset in dict.fromkeys(shard.dataset for shard in self.batches.data)
-        ]
-        if None in dataset_bytes:  # Only a data set that consists of arrays knows its size.
+        if self.is_read_by_python:
             return "its samples are read by Python code"
         is_full_batch = self.batches.is_full_batch
         can_pad = is_full_batch and self.model.independent_samples
@@ -213,6 +209,12 @@ class GradientOracles:
         if self.copied_bytes > data_capacity_bytes():
             return TOO_MUCH_DATA
         return ""
+
+    @property
+    def is_read_by_python(self) -> bool:
+        """Whether some training data are no arrays. Only a data set of arrays knows its size."""
+        datasets = dict.fromkeys(shard.dataset for shard in self.batches.data)
+        return any(dataset.array_bytes is None for dataset in datasets)
 
     def traced_model(self) -> JaxModel:
         """Return the model, or raise ``InvalidInput`` if a compiled program cannot train it."""

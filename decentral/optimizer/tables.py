@@ -58,6 +58,11 @@ class Table:
         """The factor on the learning rate and the ``settings``, with one row for each step."""
         return np.frombuffer(self.content).reshape(-1, 1 + len(self.settings))
 
+    @property
+    def needs_own_step(self) -> bool:
+        """Whether the schedule changes other settings than rates, which a translation cannot."""
+        return any(setting.key != "lr" for setting in self.settings)
+
     def __call__(self, count: jax.Array) -> jax.Array:
         """Return the factor on the learning rate after ``count`` updates."""
         return self.row(count)[..., 0]

@@ -35,7 +35,7 @@ def prepared(setup: Setup, *, needs_own_step: bool = False) -> Setup:
     """Return a setup whose Python schedules are tables that cover its events.
 
     A PyTorch optimizer gets its own step if its scheduler needs it, and the workers' optimizer also
-    with ``needs_own_step``.
+    with ``needs_own_step``. Only the sequential executor takes such a step.
 
     Raises:
         InvalidInput: A schedule ends before the run.
@@ -48,11 +48,7 @@ def prepared(setup: Setup, *, needs_own_step: bool = False) -> Setup:
         for path, node in jax.tree.leaves_with_path(first, is_leaf=is_schedule)
         if is_schedule(node) and isinstance(node.kind, PythonSchedule)
     }
-    names = {
-        path[0].name
-        for path, table in tables.items()
-        if any(setting.key != "lr" for setting in table.settings)
-    }
+    names = {path[0].name for path, table in tables.items() if table.needs_own_step}
     names |= {"optimizer"} if needs_own_step else set()
     kinds = {name: vars(first)[name].kind.with_own_step() for name in names}
 
@@ -68,7 +64,9 @@ def prepared(setup: Setup, *, needs_own_step: bool = False) -> Setup:
 
     distinct = {id(each): each for each in setup.algorithms}
     copies = {key: changed(each) for key, each in distinct.items()}
-    return dataclasses.replace(setup, algorithms=tuple(copies[id(x)] for x in setup.algorithms))
+    algorithms = tuple(copies[id(each)] for each in setup.algorithms)
+    executor = "sequential" if names else setup.executor
+    return dataclasses.replace(setup, algorithms=algorithms, executor=executor)
 
 
 def _covering_table(setup: Setup, name: str, schedule: LearningRateSchedule) -> Table:

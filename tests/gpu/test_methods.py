@@ -54,6 +54,23 @@ def test_a_pytorch_model(method, network, report):
 
 
 @pytest.mark.xslow
+@pytest.mark.parametrize("method", ["a2cid2", "all_reduce", "fedavg"])
+def test_a_pytorch_model_in_waves(method, report):
+    assert_devices_agree(
+        lambda: simulate(torch_network(), method, executor="batched"), TF32, report
+    )
+    # Each device has its own masks, which both executors must draw.
+    problem = on(gpu(), lambda: torch_network("device"))
+    actual, expected = (
+        on(gpu(), lambda executor=executor: simulate(problem, method, executor=executor))
+        for executor in EXECUTORS
+    )
+    assert_agree(actual, expected, TF32, report)
+    with jax.default_device(gpu()):
+        assert problem.wave_oracle.can_map(is_sum=method == "all_reduce")
+
+
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("network", "executor"),
     [("jax", "batched"), ("resnet", "batched"), ("resnet", "sequential"), ("torch", "sequential")],

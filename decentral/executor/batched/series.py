@@ -22,7 +22,9 @@ Changes = dict[tuple[int, int], jax.Array]
 def apply_event(
     program: Program, shapes: dict, context: ExecutionContext, op: Op, states, event: dict, shards
 ) -> tuple:
-    """Return the new states of one event's operands."""
+    """Return the new states of one event's operands. The event may bring its ``"gradient"``."""
+    if "gradient" in event:
+        context = context._replace(gradient=lambda *_: event["gradient"])
     # All operands have the same position, if there is one.
     at_event = context._replace(shards=shards, position=take(event.get("position"), 0))
     return program.apply(

@@ -48,8 +48,9 @@ class _CrossEntropies(TorchFunctionMode):
         nats: The summed cross-entropy without class weights, if ``with_scores`` is set.
     """
 
-    def __init__(self, *, with_scores: bool) -> None:
+    def __init__(self, *, with_scores: bool, is_mapped: bool = False) -> None:
         super().__init__()
+        self._is_mapped = is_mapped
         self._with_scores = with_scores
         self.denominator: torch.Tensor | float | None = None
         self.sizes: list[int] = []
@@ -74,20 +75,21 @@ class _CrossEntropies(TorchFunctionMode):
             return
         labels = labels.long()
         is_labeled = labels != call["ignore_index"]
-        # Reading a number would wait for a GPU, but is faster than further operators on a CPU.
-        n_labeled = is_labeled.sum() if labels.is_cuda else int(is_labeled.sum())
+        # Reading a number is faster than further operators, but waits for a GPU and fails in vmap.
+        may_read = not (labels.is_cuda or self._is_mapped)
+        n_labeled = int(is_labeled.sum()) if may_read else is_labeled.sum()
         self.labeled = self.labeled + n_labeled
         self.sizes.append(labels.numel())
         if call["reduction"] == "mean":
             # With class weights, PyTorch divides by the summed weights of the labels instead
             # of their number.
-            weight: Any = (
-                n_labeled
-                if call["weight"] is None
-                else call["weight"].detach()[labels[is_labeled]].sum()
-            )
+            weight: Any = n_labeled
+            if call["weight"] is not None and may_read:
+                weight = call["weight"].detach()[labels[is_labeled]].sum()
+            elif call["weight"] is not None:
+                weight = (call["weight"].detach()[labels * is_labeled] * is_labeled).sum()
             earlier = 0.0 if self.denominator is None else self.denominator
-            self.denominator = earlier + (weight.double() if labels.is_cuda else float(weight))
+            self.denominator = earlier + (float(weight) if may_read else weight.double())
         if self._with_scores:
             logits = call["input"].to(torch.promote_types(call["input"].dtype, torch.float32))
             class_axis = min(1, logits.ndim - 1)  # A single sample has no batch axis.
@@ -134,9 +136,9 @@ def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
         yield
 
 
-def observed_loss(compute: Callable[[], Any]) -> torch.Tensor | WeightedMean:
+def observed_loss(compute: Callable[[], Any], *, is_mapped: bool = False) -> torch.Tensor | WeightedMean:
     """Call a loss function, and return its result as a ``WeightedMean`` if its weight is known."""
-    with _CrossEntropies(with_scores=False) as seen:
+    with _CrossEntropies(with_scores=False, is_mapped=is_mapped) as seen:
         loss = compute()
     value = weighted(loss, None).value
     if not isinstance(value, torch.Tensor) or value.ndim or not value.is_floating_point():

@@ -1,0 +1,226 @@
+"""The batched executor for a model that JAX cannot trace, such as a PyTorch module.
+
+The plan alternates between waves of gradients and waves of all other events. For a wave of
+gradients, one program returns the points, the model computes all rows in one call, and a second
+program applies them. No program calls back into Python, so JAX caches them all, and an error in the
+user's code is an ordinary exception.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from functools import partial
+from operator import itemgetter
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral._internal.arrays import default_platform, tree_stack
+from decentral._internal.global_generators import saved_globally
+from decentral._internal.gpu_code import WITHOUT_CUDA_GRAPHS
+from decentral._internal.memoization import cached_per_call
+from decentral._internal.random_keys import Draw, HostStream
+from decentral.executor.base import RunLayout
+from decentral.executor.batched.executor import BatchedExecutor
+from decentral.executor.batched.schedule import asks_for_gradient, gradients_per_wave
+from decentral.executor.batched.waves import (
+    Banks,
+    group_step,
+    points_of_reduction,
+    points_of_wave,
+    wave_loops,
+    wave_step,
+)
+from decentral.executor.memory import most_rows
+from decentral.executor.program import ExecutionContext, Program
+from decentral.problem.model_state import ModelTensors
+from decentral.trace.ops import Op
+from decentral.trace.trace import Trace
+
+CALLS_PER_PIECE = 8
+"""The calls of the model between two opportunities for Ctrl-C and for a checkpoint."""
+
+
+class PhasedExecutor(BatchedExecutor):
+    """A batched executor that leaves its compiled programs for each wave of gradients."""
+
+    def __init__(self, layout: RunLayout) -> None:
+        super().__init__(layout)
+        self._problems: Any = layout.setup.problems
+        models = list(dict.fromkeys(problem.model for problem in self._problems))
+        self.model_of_seeds = np.array([models.index(each.model) for each in self._problems])
+        self._most_rows = most_rows(self.program.problem)
+        self._gradient_scale = jax.device_get(self.context.gradient_scale)
+        self._stream_keys = jax.device_get(_stream_keys(self.context.keys))
+        self._streams: dict[int, HostStream] = {}
+
+    def _fixed_widths(self, trace: Trace, actual_evaluations: np.ndarray) -> tuple[int, ...]:
+        earlier = self._earlier_shapes()
+        if self._adopted_widths or (earlier and earlier.widths):
+            return self._adopted_widths or earlier.widths  # type: ignore[union-attr]
+        beginning = trace if self._stream is None else self._stream.sample
+        evaluations = self._uninterrupted_evaluations(beginning)
+        rows = gradients_per_wave(beginning, evaluations, self.model_of_seeds, self._most_rows)
+        widths = super()._fixed_widths(trace, None)
+        return tuple(
+            rows if width and asks_for_gradient(op) else width
+            for op, width in zip(trace.ops, widths, strict=True)
+        )
+
+    def _capacities(self, events: np.ndarray) -> tuple[int, int]:
+        plan = self.plan
+        is_gradient = np.array(list(map(asks_for_gradient, plan.trace.ops)))
+        calls = is_gradient[plan.trace.op[plan.event[plan.wave_start[:-1]]]].sum()
+        waves = CALLS_PER_PIECE * plan.n_waves / max(1, calls)
+        ops = self.program.active_groups()
+        terms = max((plan.group_entries[op.name] for op in ops if op.is_reduction), default=1)
+        sections = CALLS_PER_PIECE // (self.layout.n_seeds * math.ceil(terms / self._most_rows))
+        # A power of two lets other runs reuse the compiled code.
+        return 2 ** math.ceil(math.log2(np.clip(waves, 1, 2**10))), max(1, sections)
+
+    def compile(self) -> None:
+        """Do nothing, because each program is compiled when it is first called."""
+
+    @saved_globally()
+    def advance(self, first: int, last: int, section: int, end: int) -> None:
+        plan, dtype = self.plan, self.layout.dtype
+        waves = plan.waves(first, last, self.capacity, dtype)
+        groups = plan.group_inputs(section, end, end - section, dtype)
+        ends = [*(plan.section_waves[section + 1 : end + 1] - first).tolist(), last - first]
+        for k, (begin, stop) in enumerate(zip([0, *ends], ends, strict=False)):
+            self._run_waves(waves, begin, stop)
+            for op in self.program.active_groups() if k < end - section else ():
+                self._run_group(op, {name: column[k] for name, column in groups[op.name].items()})
+        jax.block_until_ready(self.banks)
+
+    def _run_waves(self, waves: dict[str, dict], first: int, last: int) -> None:
+        ops = self.program.active()
+        others = {op.name: waves[op.name] for op in ops if not asks_for_gradient(op)}
+        loops = wave_loops(_only(self.program, *others), self.is_serial)
+        total_workers = len(self._stream_keys)
+        has_gradients = {
+            op: (waves[op.name]["operands"][first:last, :, 0] < total_workers).any(1)
+            for op in filter(asks_for_gradient, ops)
+        }
+        stops = first + np.flatnonzero(np.any([*has_gradients.values()], axis=0))
+        begin = first
+        for stop in [*stops.tolist(), last]:
+            if begin < stop:
+                self.banks = loops.run_waves(self.banks, others, begin, stop, self.context)
+            for op, in_waves in has_gradients.items():
+                if stop < last and in_waves[stop - first]:
+                    self._run_gradients(op, jax.tree.map(itemgetter(stop), waves[op.name]))
+            begin = stop + 1
+
+    def _run_gradients(self, op: Op, events: dict[str, np.ndarray]) -> None:
+        find_points, apply = _programs(self.program, op)
+        points = find_points(self.banks, events, self.context)
+        workers, counts = events["operands"][:, 0], events["count"][:, 0]
+        rows = list(map(self._row, workers.tolist(), counts.tolist()))
+        problem = self._problems[workers.min() // self.program.n_workers]
+        loss, tensors, state = problem.wave_oracle.gradients(points.tensors, points.model_state, rows)
+        gradient = ModelTensors(tensors, state, loss, np.ones(len(rows), self.layout.dtype))
+        self.banks = apply(self.banks, events, gradient, self.context)
+
+    def _row(self, worker: int, count: int) -> Any:
+        """Read the batches and the key of a worker's gradient, or return None for padding."""
+        if worker >= len(self._stream_keys):
+            return None
+        if worker not in self._streams:
+            self._streams[worker] = HostStream(jax.random.wrap_key_data(self._stream_keys[worker]))
+        seed_index, worker_in_seed = divmod(worker, self.program.n_workers)
+        step = count // self.program.gradients_per_batch
+        return self._problems[seed_index].batches.read(worker_in_seed, self._streams[worker], step)
+
+    def _run_group(self, op: Op, group: dict[str, np.ndarray]) -> None:
+        active = np.flatnonzero(group["active"]).tolist()
+        if not active:
+            return
+        find_points, apply = _programs(self.program, op)
+        gradients = None
+        if op.is_reduction:
+            points = find_points(self.banks, group, self.context)
+            sums = {
+                seed: self._sum(seed, points[seed], jax.tree.map(itemgetter(seed), group))
+                for seed in active
+            }
+            gradients = [sums.get(seed, sums[active[0]]) for seed in range(len(points))]
+        self.banks = apply(self.banks, group, gradients, self.context)
+
+    def _sum(self, seed_index: int, point: ModelTensors, group: dict) -> ModelTensors:
+        """Return the weighted sum of an all-reduce's gradients, and each term's loss and state.
+
+        A worker's forward passes update its state in sequence, as in ``accumulated_gradients``.
+        """
+        problem = self._problems[seed_index]
+        workers = seed_index * self.program.n_workers + group["sender"]
+        weights = group["weight"]
+        terms = np.flatnonzero(weights > 0)
+        if self._gradient_scale is not None:
+            weights = weights * self._gradient_scale[workers].astype(weights.dtype)
+        _, owners = np.unique(workers, return_inverse=True)
+        states = jax.tree.map(
+            lambda leaf: np.repeat(leaf[None], owners.max() + 1, 0),
+            jax.device_get(point.model_state),
+        )
+        losses = np.zeros_like(weights)
+        total = None
+        with problem.model.one_update():
+            for part in _independent_parts(terms, owners, self._most_rows, states is not None):
+                rows = list(map(self._row, workers[part].tolist(), group["entry_count"][part].tolist()))
+                of_part = jax.tree.map(itemgetter(owners[part]), states)
+                losses[part], tensors, of_part = problem.wave_oracle.gradients(
+                    point.tensors, of_part, rows, weights[part]
+                )
+                total = tensors if total is None else jax.tree.map(lambda a, b: a + b, total, tensors)
+                for leaf, new in zip(*map(jax.tree.leaves, (states, of_part)), strict=True):
+                    leaf[owners[part]] = new
+        total = jax.tree.map(jnp.zeros_like, point.tensors) if total is None else total
+        # Padding borrows the first term's state.
+        states = jax.tree.map(itemgetter(np.where(group["weight"] > 0, owners, owners[0])), states)
+        return ModelTensors(total, states, losses, np.ones_like(weights))
+
+
+def _independent_parts(
+    terms: np.ndarray, owners: np.ndarray, most_rows: int, has_state: bool
+) -> list[np.ndarray]:
+    """Divide terms into the rows of calls. With a state, a call has one term per owner at most."""
+    turns = np.zeros(len(terms), int)
+    if has_state:
+        order = np.argsort(owners[terms], kind="stable")
+        in_order = owners[terms][order]
+        turns[order] = np.arange(len(terms)) - np.searchsorted(in_order, in_order)
+    layers = np.split(terms[np.argsort(turns, kind="stable")], np.cumsum(np.bincount(turns)))[:-1]
+    return [
+        part for layer in layers for part in np.array_split(layer, math.ceil(len(layer) / most_rows))
+    ]
+
+
+@jax.jit
+def _stream_keys(keys: jax.Array) -> jax.Array:
+    streams = jax.vmap(jax.random.fold_in, (0, None))(keys, int(Draw.GRADIENT))
+    return jax.random.key_data(streams)
+
+
+def _only(program: Program, *names: str) -> Program:
+    return dataclasses.replace(program, occurs=names)
+
+
+@cached_per_call
+def _programs(program: Program, op: Op) -> tuple[Callable, Callable]:
+    """Return the programs that find the points of an op's events, and that apply the gradients."""
+    program = _only(program, op.name)
+
+    def apply(banks: Banks, inputs: dict, gradients: Any, context: ExecutionContext) -> Banks:
+        if gradients is not None:
+            inputs = inputs | {"gradient": tree_stack(gradients) if op.is_group else gradients}
+        step = group_step if op.is_group else wave_step
+        return step(program, banks, {op.name: inputs}, context)
+
+    find_points = partial(points_of_reduction if op.is_group else points_of_wave, program, op)
+    options = None if default_platform() == "cpu" else WITHOUT_CUDA_GRAPHS
+    return jax.jit(find_points), jax.jit(apply, donate_argnums=0, compiler_options=options)
