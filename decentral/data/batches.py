@@ -6,15 +6,18 @@ previous gradients.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.arrays import host_device
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import HostKey, HostStream, seed_of
@@ -35,6 +38,23 @@ class _Draws(NamedTuple):
     augmentation_seeds: np.ndarray
     key_data: np.ndarray
     model_seeds: np.ndarray
+
+
+class WaveBatches(NamedTuple):
+    """The inputs of several gradients, each of which is a *row*.
+
+    Attributes:
+        stacked: The micro-batches, each with a leading axis for the rows. They hold arbitrary
+            samples for the rows that are not ``usual``.
+        seeds: The seed of each row's forward pass.
+        usual: The rows that are neither padding nor smaller.
+        smaller: The micro-batches of each row that has fewer samples than the batch size.
+    """
+
+    stacked: list[PyTree]
+    seeds: list[int]
+    usual: list[int]
+    smaller: dict[int, list[PyTree]]
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,6 +115,41 @@ class BatchReader:
         if self.data[worker].dataset.prefetch:
             self.read_next(worker, stream, step)
         return batches, key
+
+    def read_wave(self, workers: np.ndarray, streams: np.ndarray, steps: np.ndarray) -> WaveBatches:
+        """Do :meth:`read` for several gradients on arrays. A negative worker stands for padding.
+
+        ``streams`` holds the data of the workers' keys.
+        """
+        shards = [self.data[max(worker, 0)] for worker in workers.tolist()]
+        sizes = np.array(list(map(len, shards)), np.int32)
+        is_real = workers >= 0
+        is_usual = is_real & (self._size_of_batches[workers] == self.batch_size)
+        settings = self.sampling, self.batch_size, self.accumulate
+        with jax.default_device(host_device()):
+            positions, seeds = jax.device_get(_draw_wave(*settings, streams, steps, sizes))
+        if self.is_full_batch:
+            positions = np.tile(np.arange(self.batch_size), (len(workers), 1, 1))
+        positions = np.where(is_usual[:, None, None], positions, 0)
+        # One read serves all consecutive rows of a data set, and these are usually all rows.
+        parts = [
+            dataset.read(np.concatenate([shard.indices_at(row.ravel()) for shard, row in rows]))
+            for dataset, rows in itertools.groupby(
+                zip(shards, positions, strict=True), lambda row: row[0].dataset
+            )
+        ]
+        samples = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
+        samples = jax.tree.map(lambda leaf: leaf.reshape(positions.shape + leaf.shape[1:]), samples)
+        stacked = [jax.tree.map(itemgetter(np.s_[:, k]), samples) for k in range(self.accumulate)]
+        smaller = {
+            k: self.read_with_jax_key(workers[k], jax.random.wrap_key_data(streams[k]), steps[k])[0]
+            for k in np.flatnonzero(is_real & ~is_usual).tolist()
+        }
+        return WaveBatches(stacked, seeds.tolist(), np.flatnonzero(is_usual).tolist(), smaller)
+
+    @cached_property
+    def _size_of_batches(self) -> np.ndarray:
+        return np.array(self.batch_sizes)
 
     def read_next(self, worker: int, stream: HostStream, step: int) -> None:
         """Prefetch the micro-batches of the gradient after ``step``."""
@@ -165,6 +220,21 @@ def _draw_step(
     )
     seeds = jax.random.bits(step_key(stream, AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
     return indices, seeds, model_key(stream, step)
+
+
+@partial(jax.jit, static_argnums=(0, 1, 2))
+def _draw_wave(
+    sampling: str,
+    batch_size: int,
+    accumulate: int,
+    streams: jax.Array,
+    steps: jax.Array,
+    sizes: jax.Array,
+) -> tuple[jax.Array, jax.Array]:
+    """Draw the indices ``(rows, accumulate, batch_size)`` and the model's seeds."""
+    draw = jax.vmap(partial(_draw_step, sampling, batch_size, accumulate))
+    indices, _, keys = draw(jax.random.wrap_key_data(streams), steps, sizes)
+    return indices, jax.vmap(seed_of)(keys)
 
 
 @partial(jax.jit, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)

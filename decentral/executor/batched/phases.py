@@ -23,7 +23,7 @@ from decentral._internal.arrays import default_platform, tree_stack
 from decentral._internal.global_generators import saved_globally
 from decentral._internal.gpu_code import WITHOUT_CUDA_GRAPHS
 from decentral._internal.memoization import cached_per_call
-from decentral._internal.random_keys import Draw, HostStream
+from decentral._internal.random_keys import Draw
 from decentral.executor.base import RunLayout
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import asks_for_gradient, gradients_per_wave
@@ -51,12 +51,11 @@ class PhasedExecutor(BatchedExecutor):
     def __init__(self, layout: RunLayout) -> None:
         super().__init__(layout)
         self._problems: Any = layout.setup.problems
-        models = list(dict.fromkeys(problem.model for problem in self._problems))
-        self.model_of_seeds = np.array([models.index(each.model) for each in self._problems])
+        distinct = list(dict.fromkeys(self._problems))
+        self.problem_of_seeds = np.array(list(map(distinct.index, self._problems)))
         self._most_rows = most_rows(self.program.problem)
         self._gradient_scale = jax.device_get(self.context.gradient_scale)
-        self._stream_keys = jax.device_get(_stream_keys(self.context.keys))
-        self._streams: dict[int, HostStream] = {}
+        self._streams = jax.device_get(_gradient_streams(self.context.keys))
 
     def _fixed_widths(self, trace: Trace, actual_evaluations: np.ndarray) -> tuple[int, ...]:
         earlier = self._earlier_shapes()
@@ -64,7 +63,7 @@ class PhasedExecutor(BatchedExecutor):
             return self._adopted_widths or earlier.widths  # type: ignore[union-attr]
         beginning = trace if self._stream is None else self._stream.sample
         evaluations = self._uninterrupted_evaluations(beginning)
-        rows = gradients_per_wave(beginning, evaluations, self.model_of_seeds, self._most_rows)
+        rows = gradients_per_wave(beginning, evaluations, self.problem_of_seeds, self._most_rows)
         widths = super()._fixed_widths(trace, None)
         return tuple(
             rows if width and asks_for_gradient(op) else width
@@ -101,7 +100,7 @@ class PhasedExecutor(BatchedExecutor):
         ops = self.program.active()
         others = {op.name: waves[op.name] for op in ops if not asks_for_gradient(op)}
         loops = wave_loops(_only(self.program, *others), self.is_serial)
-        total_workers = len(self._stream_keys)
+        total_workers = len(self._streams)
         has_gradients = {
             op: (waves[op.name]["operands"][first:last, :, 0] < total_workers).any(1)
             for op in filter(asks_for_gradient, ops)
@@ -119,22 +118,22 @@ class PhasedExecutor(BatchedExecutor):
     def _run_gradients(self, op: Op, events: dict[str, np.ndarray]) -> None:
         find_points, apply = _programs(self.program, op)
         points = find_points(self.banks, events, self.context)
-        workers, counts = events["operands"][:, 0], events["count"][:, 0]
-        rows = list(map(self._row, workers.tolist(), counts.tolist()))
-        problem = self._problems[workers.min() // self.program.n_workers]
-        loss, tensors, state = problem.wave_oracle.gradients(points.tensors, points.model_state, rows)
-        gradient = ModelTensors(tensors, state, loss, np.ones(len(rows), self.layout.dtype))
+        workers = events["operands"][:, 0]
+        seed_of_row = workers // self.program.n_workers
+        batches = self._batches(seed_of_row.min(), workers, events["count"][:, 0])
+        oracle = self._problems[seed_of_row.min()].wave_oracle
+        loss, tensors, state = oracle.gradients(points.tensors, points.model_state, batches)
+        gradient = ModelTensors(tensors, state, loss, np.ones(len(workers), self.layout.dtype))
         self.banks = apply(self.banks, events, gradient, self.context)
 
-    def _row(self, worker: int, count: int) -> Any:
-        """Read the batches and the key of a worker's gradient, or return None for padding."""
-        if worker >= len(self._stream_keys):
-            return None
-        if worker not in self._streams:
-            self._streams[worker] = HostStream(jax.random.wrap_key_data(self._stream_keys[worker]))
-        seed_index, worker_in_seed = divmod(worker, self.program.n_workers)
-        step = count // self.program.gradients_per_batch
-        return self._problems[seed_index].batches.read(worker_in_seed, self._streams[worker], step)
+    def _batches(self, seed_index: int, workers: np.ndarray, counts: np.ndarray) -> Any:
+        """Read the batches of some gradients, whose seeds share a problem. Padding has no worker."""
+        is_real = workers < len(self._streams)
+        return self._problems[seed_index].batches.read_wave(
+            np.where(is_real, workers % self.program.n_workers, -1),
+            self._streams.take(workers, 0, mode="clip"),
+            counts // self.program.gradients_per_batch,
+        )
 
     def _run_group(self, op: Op, group: dict[str, np.ndarray]) -> None:
         active = np.flatnonzero(group["active"]).tolist()
@@ -171,10 +170,10 @@ class PhasedExecutor(BatchedExecutor):
         total = None
         with problem.model.one_update():
             for part in _independent_parts(terms, owners, self._most_rows, states is not None):
-                rows = list(map(self._row, workers[part].tolist(), group["entry_count"][part].tolist()))
+                batches = self._batches(seed_index, workers[part], group["entry_count"][part])
                 of_part = jax.tree.map(itemgetter(owners[part]), states)
                 losses[part], tensors, of_part = problem.wave_oracle.gradients(
-                    point.tensors, of_part, rows, weights[part]
+                    point.tensors, of_part, batches, weights[part]
                 )
                 total = tensors if total is None else jax.tree.map(lambda a, b: a + b, total, tensors)
                 for leaf, new in zip(*map(jax.tree.leaves, (states, of_part)), strict=True):
@@ -201,7 +200,7 @@ def _independent_parts(
 
 
 @jax.jit
-def _stream_keys(keys: jax.Array) -> jax.Array:
+def _gradient_streams(keys: jax.Array) -> jax.Array:
     streams = jax.vmap(jax.random.fold_in, (0, None))(keys, int(Draw.GRADIENT))
     return jax.random.key_data(streams)
 

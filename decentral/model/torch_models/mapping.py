@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import pickle
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -14,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from decentral._internal import compat
 from decentral._internal.global_generators import global_states
+from decentral.simulation.contents import content_hash
 
 _aten = torch.ops.aten
 _DROPOUT_DRAWS = (_aten.bernoulli.p, _aten.bernoulli_.float, _aten.native_dropout.default)
@@ -24,40 +24,62 @@ class NotMappableError(Exception):
     """The rows would get other results together than alone."""
 
 
-@contextlib.contextmanager
-def as_if_alone(dropout_seeds: Sequence[int], device: torch.device) -> Iterator[None]:
-    """Return the context of a call of ``vmap``, whose rows have these seeds if they use dropout.
+class Mapper:
+    """The source of the contexts for the calls of ``vmap`` on one model.
 
-    Raises:
-        NotMappableError: The code has drawn other random numbers, which the rows would share.
+    Mapped code cannot branch on its data, so it does the same in every call until the user edits
+    something. Only the first call after :meth:`expect_edits` is therefore watched closely.
     """
-    is_cuda = device.type == "cuda"
-    generator = torch.cuda.default_generators[device.index] if is_cuda else torch.default_generator
 
-    def states() -> list[bytes]:
-        return [
-            state.numpy().tobytes() if torch.is_tensor(state) else pickle.dumps(state)
-            for state in (*global_states(), generator.get_state())
-        ]
+    def __init__(self) -> None:
+        self._needs_corrections: bool | None = None
 
-    before = states()
-    masks = _MasksByRow(dropout_seeds, generator) if dropout_seeds else contextlib.nullcontext()
-    with masks, _Corrections():
-        yield
-    if states() != before:
-        raise NotMappableError
+    def expect_edits(self) -> None:
+        self._needs_corrections = None
+
+    @contextlib.contextmanager
+    def as_if_alone(self, seeds: Sequence[int], device: torch.device) -> Iterator[None]:
+        """Return the context of a call whose rows have these seeds.
+
+        Raises:
+            NotMappableError: The code draws other random numbers than dropout masks, or has hooks.
+        """
+        if self._needs_corrections is False:
+            yield
+            return
+        is_cuda = device.type == "cuda"
+        generator = torch.cuda.default_generators[device.index] if is_cuda else torch.default_generator
+
+        def states() -> str | None:
+            is_watched = self._needs_corrections is None
+            return content_hash([global_states(), generator.get_state()]) if is_watched else None
+
+        before = states()
+        masks, corrections = _MasksByRow(seeds, generator), _Corrections()
+        with masks, corrections:
+            yield
+        if states() != before:
+            raise NotMappableError
+        self._needs_corrections = masks.is_used or corrections.is_used
 
 
 class _Corrections(TorchFunctionMode):
     """A context that replaces the functions which ``vmap`` would change without an error."""
 
+    is_used = False
+
     def __torch_function__(
         self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
     ) -> Any:
-        # A mapped tensor denies that it requires a gradient, so its hooks would be left out.
-        if getattr(func, "__self__", None) is torch.Tensor.requires_grad:
-            raise NotMappableError
-        return _CORRECTED.get(func, func)(*args, **(kwargs or {}))
+        if func in _CORRECTED:
+            self.is_used = True
+            func = _CORRECTED[func]
+        return func(*args, **(kwargs or {}))
+
+
+def _requires_grad(tensor: torch.Tensor) -> bool:
+    """Refuse the question, because a mapped tensor would deny it and so lose its hooks."""
+    raise NotMappableError
 
 
 def _dropout(inputs: torch.Tensor, p: float, training: bool, inplace: bool) -> torch.Tensor:
@@ -86,7 +108,7 @@ def _embedding(
     return vectors.where(indices[..., None] != padding_idx % len(table), vectors.detach())
 
 
-_CORRECTED: dict[Any, Any] = {functional.dropout: _dropout, functional.embedding: _embedding}
+_CORRECTED: dict[Any, Any] = {functional.dropout: _dropout, functional.embedding: _embedding, torch.Tensor.requires_grad.__get__: _requires_grad,}
 
 
 class _MasksByRow(compat.dispatch_mode_class()):
@@ -95,8 +117,12 @@ class _MasksByRow(compat.dispatch_mode_class()):
     def __init__(self, seeds: Sequence[int], generator: torch.Generator) -> None:
         super().__init__()
         self._generator = generator
-        own = torch.Generator(generator.device)
-        self._states = [own.manual_seed(seed).get_state() for seed in seeds]
+        self._seeds = seeds
+        self._states: dict[int, torch.Tensor] = {}
+
+    @property
+    def is_used(self) -> bool:
+        return bool(self._states)
 
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
@@ -107,8 +133,11 @@ class _MasksByRow(compat.dispatch_mode_class()):
         generator = self._generator
         outside = generator.get_state()
         rows = []
-        for k, (row, state) in enumerate(zip(args[0], self._states, strict=True)):
-            generator.set_state(state)
+        for k, (row, seed) in enumerate(zip(args[0], self._seeds, strict=True)):
+            if k in self._states:
+                generator.set_state(self._states[k])
+            else:
+                generator.manual_seed(seed)
             rows.append(func(row, *args[1:], **(kwargs or {})))
             self._states[k] = generator.get_state()
         generator.set_state(outside)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -18,13 +19,12 @@ import torch
 
 from decentral._internal.arrays import default_device
 from decentral._internal.pytrees import PyTree
-from decentral._internal.random_keys import HostKey
+from decentral.data.batches import WaveBatches
 from decentral.model.losses import sample_count, weighted
 from decentral.model.torch_models import devices as torch_devices
 from decentral.model.torch_models import losses as torch_losses
 from decentral.model.torch_models.arrays import dense_gradient, handed_over, seeded, to_torch
-from decentral.model.torch_models.mapping import NotMappableError, as_if_alone
-from decentral.problem.stacked import signature
+from decentral.model.torch_models.mapping import NotMappableError
 from decentral.simulation.contents import content_hash
 
 FEWEST_MAPPED_ROWS = 3
@@ -33,8 +33,6 @@ TOLERANCE = {"cpu": 1e-4, "cuda": 1e-2}
 """The relative difference between the two routes in a trial. A GPU's convolutions round to TF32."""
 
 Tensors = dict[str, torch.Tensor]
-Row = tuple[list[PyTree], HostKey]
-"""The micro-batches and the random key of one gradient."""
 
 
 class _Results(NamedTuple):
@@ -50,39 +48,38 @@ class TorchWaves:
 
     Args:
         model: The model.
-        usual: The micro-batches of a gradient. Only rows of these shapes are mapped.
+        example: The micro-batches of a gradient, on which the trial is made.
     """
 
-    def __init__(self, model: Any, usual: list[PyTree]) -> None:
+    def __init__(self, model: Any, example: list[PyTree]) -> None:
         self._model = model
-        self._usual = usual
-        self._shapes = signature(usual)
+        self._example = example
         self._objective = _Objective(model._module, model._objective)
-        self._has_dropout = False
         self._can_map: dict[bool, bool] = {}
 
     def gradients(
         self,
         params: PyTree,
         state: PyTree,
-        rows: Sequence[Row | None],
+        batches: WaveBatches,
         weights: np.ndarray | None = None,
     ) -> tuple[PyTree, PyTree, PyTree]:
         """Return the loss, the gradient and the new state of each row, along a leading axis.
 
-        ``params`` and ``state`` have that axis too. A row that is None is padding, and gets any
-        values. It keeps the rounding of the others from depending on how many they are.
+        ``params`` and ``state`` have that axis too. Padding is computed like the other rows, whose
+        rounding would otherwise depend on how many they are.
 
         With ``weights`` of shape ``(rows,)``, the rows share their ``params``, and the gradient is
         their weighted sum. Neither has a leading axis then.
         """
         device = default_device()
-        may_map = len(rows) >= FEWEST_MAPPED_ROWS and self.can_map(is_sum=weights is not None)
+        is_wide = len(batches.seeds) >= FEWEST_MAPPED_ROWS
+        may_map = is_wide and self.can_map(is_sum=weights is not None)
         with torch_devices.borrowed(device) as torch_device:
             params, state, factors = jax.tree.map(
                 lambda array: to_torch(array).to(torch_device), (params, state or {}, weights)
             )
-            results = self._results(params, state, rows, factors, may_map)
+            results = self._results(params, state, batches, factors, may_map)
             loss, gradient, state = jax.tree.map(lambda part: handed_over(part, device), results)
         return loss, gradient, state or None
 
@@ -109,61 +106,45 @@ class TorchWaves:
 
         params = jax.tree.map(perturbed, model._params)
         state = {name: torch.stack(2 * [to_torch(array)]) for name, array in model._state.items()}
-        reversed_batches = jax.tree.map(lambda leaf: leaf[::-1], self._usual)
-        rows = [
-            (batches, HostKey(np.zeros(0), seed))
-            for seed, batches in enumerate((self._usual, reversed_batches))
-        ]
+        stacked = jax.tree.map(lambda leaf: np.stack([leaf, leaf[::-1]]), self._example)
+        batches = WaveBatches(stacked, seeds=[0, 1], usual=[0, 1], smaller={})
         weights = torch.tensor([0.25, 0.75], dtype=model._float, device=device) if is_sum else None
 
         # Mapped code runs once for all rows, so it must not count its calls or keep its tensors.
         code_hash = content_hash(model._code())
-        expected = self._results(params, state, rows, weights, may_map=False)
+        expected = self._results(params, state, batches, weights, may_map=False)
         if content_hash(model._code()) != code_hash:
             return False
-        try:
-            self._has_dropout = False  # Watching for dropout takes time.
-            actual, _ = self._mapped(params, state, rows, weights)
-        except NotMappableError:
-            self._has_dropout = True
-            actual, _ = self._mapped(params, state, rows, weights)
+        model.expect_edits()
+        actual, _ = self._mapped(params, state, batches, weights)
         return all(_agree(*pair, device) for pair in zip(actual, expected, strict=True))
 
     def _results(
         self,
         params: Tensors,
         state: Tensors,
-        rows: Sequence[Row | None],
+        batches: WaveBatches,
         weights: torch.Tensor | None,
         may_map: bool,
     ) -> _Results:
         """Map the usual rows if that is allowed and works, and compute the others one by one."""
         model = self._model
-        remaining = {k: row for k, row in enumerate(rows) if row is not None}
-        usual = {k: row for k, row in remaining.items() if signature(row[0]) == self._shapes}
-        results = None
-        if may_map and usual:
-            filler = next(iter(usual.values()))
-            filled = [usual.get(k, filler) for k in range(len(rows))]
-            is_usual = torch.tensor([k in usual for k in range(len(rows))])
-            factors = None if weights is None else weights * is_usual.to(weights.device)
+        results, remaining = None, batches.usual
+        if may_map and remaining:
             # A real error is raised again below, with the traceback of ordinary code.
             with contextlib.suppress(Exception):
-                results, has_weight = self._mapped(params, state, filled, factors)
-                remaining = {
-                    k: row for k, row in remaining.items() if k not in usual or not has_weight[k]
-                }
+                results, has_weight = self._mapped(params, state, batches, weights)
+                remaining = [k for k in remaining if not has_weight[k]]
         if results is None:
-            loss = next(iter(params.values())).new_zeros(len(rows))
+            loss = next(iter(params.values())).new_zeros(len(batches.seeds))
             results = _Results(loss, *jax.tree.map(torch.zeros_like, (params, state)))
-        for k, (batches, key) in remaining.items():
-            own_params = jax.tree.map(itemgetter(k), params) if weights is None else params
-            device = results.loss.device
-            with (
-                seeded(key.seed, device),
-                model._loaded(own_params, jax.tree.map(itemgetter(k), state), device, training=True),
-            ):
-                results.loss[k] = model._accumulate(batches, device)
+        device = results.loss.device
+        for k in [*remaining, *batches.smaller]:
+            of_row = partial(jax.tree.map, itemgetter(k))
+            point = of_row(params) if weights is None else params, of_row(state)
+            with seeded(batches.seeds[k], device), model._loaded(*point, device, training=True):
+                own_batches = batches.smaller.get(k) or of_row(batches.stacked)
+                results.loss[k] = model._accumulate(own_batches, device)
                 for name, gradient in self._taken_gradients(model._trainable).items():
                     if weights is None:
                         results.gradient[name][k] = gradient
@@ -174,16 +155,14 @@ class TorchWaves:
         return results
 
     def _mapped(
-        self, params: Tensors, state: Tensors, rows: Sequence[Row], weights: torch.Tensor | None
+        self, params: Tensors, state: Tensors, batches: WaveBatches, weights: torch.Tensor | None
     ) -> tuple[_Results, list[bool]]:
         """Return the results of all rows, and whether each is valid because its losses have weight.
 
-        Only the forward pass is mapped, which is twice as fast as mapping ``torch.func.grad``.
+        Only the forward pass is mapped, and the backward pass is an ordinary one.
         """
         model = self._model
         device = next(iter(params.values())).device
-        stacked = jax.tree.map(lambda *leaves: np.stack(leaves), *(row[0] for row in rows))
-        seeds = [key.seed for _, key in rows] if self._has_dropout else ()
         with (
             model._loaded({}, {}, device, training=True),
             warnings.catch_warnings(action="ignore"),  # Some operators announce a loop of their own.
@@ -193,20 +172,29 @@ class TorchWaves:
                 name: buffers.to(model._buffers[name].dtype, copy=True)
                 for name, buffers in state.items()
             }
-            axes = (0 if weights is None else None), 0, 0
-            with model._autocast(device), as_if_alone(seeds, device):
-                mapped = torch.vmap(self._loss_of_row, axes, randomness="different")
-                loss, has_weight, state = mapped(params, state, model._tensors(stacked, device))
-            if weights is not None and not has_weight.all():
+            inputs = params if weights is None else {}, state, model._tensors(batches.stacked, device)
+            # JAX takes a pytree apart much faster than PyTorch.
+            leaves, structure = jax.tree.flatten(inputs)
+
+            def of_row(*leaves: torch.Tensor) -> tuple[torch.Tensor, ...]:
+                own_params, own_state, own_batches = structure.unflatten(leaves)
+                return self._loss_of_row(own_params or params, own_state, own_batches)
+
+            with model._autocast(device), model._mapper.as_if_alone(batches.seeds, device):
+                loss, has_weight, *buffers = torch.vmap(of_row, randomness="different")(*leaves)
+            if weights is None:
+                loss.backward(torch.ones_like(loss))
+            elif has_weight.all():
+                loss[batches.usual].backward(weights[batches.usual])
+            else:
                 raise NotMappableError  # The gradient of that row would make the sum NaN.
-            loss.backward(torch.ones_like(loss) if weights is None else weights)
-        state = {name: model._storable(name, buffers) for name, buffers in state.items()}
+        state = {name: model._storable(name, new) for name, new in zip(state, buffers, strict=True)}
         return _Results(loss.detach(), self._taken_gradients(params), state), has_weight.tolist()
 
     def _loss_of_row(
         self, params: Tensors, state: Tensors, batches: list[PyTree]
-    ) -> tuple[torch.Tensor, torch.Tensor, Tensors]:
-        """Return the weighted mean of the losses, whether all have weight, and the new state."""
+    ) -> tuple[torch.Tensor, ...]:
+        """Return the weighted mean of the losses, whether all have weight, and the new buffers."""
         tensors = {f"module.{name}": tensor for name, tensor in (params | state).items()}
         values, weights = [], []
         for batch in batches:
@@ -214,10 +202,12 @@ class TorchWaves:
             loss = torch.func.functional_call(self._objective, tensors, (batch,))
             loss = weighted(loss, sample_count(batch))
             values.append(loss.value.to(self._model._float))
-            weights.append((torch.zeros_like(values[-1]) + loss.weight).detach())
+            weights.append(torch.as_tensor(loss.weight, device=loss.value.device).detach())
+        buffers = (tensors[f"module.{name}"] for name in state)
+        if len(batches) == 1:
+            return values[0], weights[0] > 0, *buffers
         shares = torch.stack(weights).to(self._model._float)
-        mean = values[0] if len(values) == 1 else (torch.stack(values) * shares / shares.sum()).sum()
-        return mean, (shares > 0).all(), {name: tensors[f"module.{name}"] for name in state}
+        return (torch.stack(values) * shares / shares.sum()).sum(), (shares > 0).all(), *buffers
 
     def _taken_gradients(self, params: Tensors) -> Tensors:
         """Return the gradients of a backward pass, and note which parameters it has used."""
