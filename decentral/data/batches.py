@@ -20,7 +20,7 @@ import numpy as np
 from decentral._internal.arrays import host_device
 from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.pytrees import PyTree
-from decentral._internal.random_keys import HostKey, HostStream, seed_of
+from decentral._internal.random_keys import BLOCK_STEPS, HostKey, HostStream, seed_of
 from decentral.data.batch_sizes import SizeClass, size_classes
 from decentral.data.prefetch import BatchRequest, Prefetcher
 from decentral.data.shards import Shard
@@ -125,9 +125,7 @@ class BatchReader:
         sizes = np.array(list(map(len, shards)), np.int32)
         is_real = workers >= 0
         is_usual = is_real & (self._size_of_batches[workers] == self.batch_size)
-        settings = self.sampling, self.batch_size, self.accumulate
-        with jax.default_device(host_device()):
-            positions, seeds = jax.device_get(_draw_wave(*settings, streams, steps, sizes))
+        positions, seeds = self._draw_rows(streams, steps, sizes)
         if self.is_full_batch:
             positions = np.tile(np.arange(self.batch_size), (len(workers), 1, 1))
         positions = np.where(is_usual[:, None, None], positions, 0)
@@ -147,6 +145,21 @@ class BatchReader:
         }
         return WaveBatches(stacked, seeds.tolist(), np.flatnonzero(is_usual).tolist(), smaller)
 
+    def _draw_rows(self, *columns: np.ndarray) -> list[np.ndarray]:
+        """Do :func:`_draw_wave` in blocks of one size, which are compiled only once."""
+        draw = partial(_draw_wave, self.sampling, self.batch_size, self.accumulate)
+        count = len(columns[0])
+        block_rows = min(BLOCK_STEPS, self._most_steps)
+        blocks = np.arange(count + -count % block_rows).reshape(-1, block_rows) % count
+        with jax.default_device(host_device()):
+            drawn = [draw(*(column[block] for column in columns)) for block in blocks]
+        return [np.concatenate(parts)[:count] for parts in zip(*drawn, strict=True)]
+
+    @property
+    def _most_steps(self) -> int:
+        """The number of gradients whose indices may be drawn at once."""
+        return max(1, BLOCK_INDICES // (self.batch_size * self.accumulate))
+
     @cached_property
     def _size_of_batches(self) -> np.ndarray:
         return np.array(self.batch_sizes)
@@ -161,8 +174,7 @@ class BatchReader:
         shard = self.data[worker]
         size = self.batch_sizes[worker]
         takes_all = self.sampling == "shuffle" and size == len(shard) < self.batch_size
-        most_steps = max(1, BLOCK_INDICES // (self.batch_size * self.accumulate))
-        block_steps = min(stream.block_steps, most_steps)
+        block_steps = min(stream.block_steps, self._most_steps)
         block, row = divmod(step, block_steps)
         if block not in stream.drawn:
             steps = (block * block_steps + np.arange(block_steps)).astype(np.uint32)
@@ -222,7 +234,7 @@ def _draw_step(
     return indices, seeds, model_key(stream, step)
 
 
-@partial(jax.jit, static_argnums=(0, 1, 2))
+@partial(jax.jit, static_argnums=(0, 1, 2), compiler_options=QUICK_COMPILATION)
 def _draw_wave(
     sampling: str,
     batch_size: int,

@@ -22,6 +22,7 @@ import numpy as np
 from decentral._internal.arrays import default_platform, tree_stack
 from decentral._internal.global_generators import saved_globally
 from decentral._internal.gpu_code import WITHOUT_CUDA_GRAPHS
+from decentral._internal.jaxpr.kernel import QUICK_COMPILATION
 from decentral._internal.memoization import cached_per_call
 from decentral._internal.random_keys import Draw
 from decentral.executor.base import RunLayout
@@ -89,38 +90,38 @@ class PhasedExecutor(BatchedExecutor):
         plan, dtype = self.plan, self.layout.dtype
         waves = plan.waves(first, last, self.capacity, dtype)
         groups = plan.group_inputs(section, end, end - section, dtype)
+        ops = list(filter(asks_for_gradient, self.program.active()))
+        of_gradients = {op: waves.pop(op.name) for op in ops}
+        others = jax.device_put(waves)
         ends = [*(plan.section_waves[section + 1 : end + 1] - first).tolist(), last - first]
         for k, (begin, stop) in enumerate(zip([0, *ends], ends, strict=False)):
-            self._run_waves(waves, begin, stop)
+            self._run_waves(of_gradients, others, begin, stop)
             for op in self.program.active_groups() if k < end - section else ():
-                self._run_group(op, {name: column[k] for name, column in groups[op.name].items()})
+                self._run_group(op, jax.tree.map(itemgetter(k), groups[op.name]))
         jax.block_until_ready(self.banks)
 
-    def _run_waves(self, waves: dict[str, dict], first: int, last: int) -> None:
-        ops = self.program.active()
-        others = {op.name: waves[op.name] for op in ops if not asks_for_gradient(op)}
-        loops = wave_loops(_only(self.program, *others), self.is_serial)
-        total_workers = len(self._streams)
-        has_gradients = {
-            op: (waves[op.name]["operands"][first:last, :, 0] < total_workers).any(1)
-            for op in filter(asks_for_gradient, ops)
-        }
-        stops = first + np.flatnonzero(np.any([*has_gradients.values()], axis=0))
-        begin = first
-        for stop in [*stops.tolist(), last]:
-            if begin < stop:
-                self.banks = loops.run_waves(self.banks, others, begin, stop, self.context)
-            for op, in_waves in has_gradients.items():
-                if stop < last and in_waves[stop - first]:
-                    self._run_gradients(op, jax.tree.map(itemgetter(stop), waves[op.name]))
-            begin = stop + 1
+    def _run_waves(self, of_gradients: dict[Op, dict], others: dict, first: int, last: int) -> None:
+        """Execute some waves, with one call for all that lie between two waves of gradients."""
+        run_others = wave_loops(_only(self.program, *others), self.is_serial).run_waves
+        calls = [
+            (first + wave, op)
+            for op, columns in of_gradients.items()
+            for wave in np.flatnonzero(columns["operands"][first:last, 0, 0] < len(self._streams))
+        ]
+        for wave, op in sorted(calls, key=itemgetter(0)):
+            if first < wave:
+                self.banks = run_others(self.banks, others, first, int(wave), self.context)
+            self._run_gradients(op, jax.tree.map(itemgetter(wave), of_gradients[op]))
+            first = int(wave) + 1
+        if first < last:
+            self.banks = run_others(self.banks, others, first, last, self.context)
 
     def _run_gradients(self, op: Op, events: dict[str, np.ndarray]) -> None:
         find_points, apply = _programs(self.program, op)
-        points = find_points(self.banks, events, self.context)
         workers = events["operands"][:, 0]
         seed_of_row = workers // self.program.n_workers
         batches = self._batches(seed_of_row.min(), workers, events["count"][:, 0])
+        points = find_points(self.banks, events, self.context)
         oracle = self._problems[seed_of_row.min()].wave_oracle
         loss, tensors, state = oracle.gradients(points.tensors, points.model_state, batches)
         gradient = ModelTensors(tensors, state, loss, np.ones(len(workers), self.layout.dtype))
@@ -199,7 +200,7 @@ def _independent_parts(
     ]
 
 
-@jax.jit
+@partial(jax.jit, compiler_options=QUICK_COMPILATION)
 def _gradient_streams(keys: jax.Array) -> jax.Array:
     streams = jax.vmap(jax.random.fold_in, (0, None))(keys, int(Draw.GRADIENT))
     return jax.random.key_data(streams)

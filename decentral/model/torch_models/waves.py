@@ -173,12 +173,13 @@ class TorchWaves:
                 for name, buffers in state.items()
             }
             inputs = params if weights is None else {}, state, model._tensors(batches.stacked, device)
+            is_observed = not model._weight_cancels(batches.stacked, len(batches.seeds))
             # JAX takes a pytree apart much faster than PyTorch.
             leaves, structure = jax.tree.flatten(inputs)
 
             def of_row(*leaves: torch.Tensor) -> tuple[torch.Tensor, ...]:
                 own_params, own_state, own_batches = structure.unflatten(leaves)
-                return self._loss_of_row(own_params or params, own_state, own_batches)
+                return self._loss_of_row(own_params or params, own_state, own_batches, is_observed)
 
             with model._autocast(device), model._mapper.as_if_alone(batches.seeds, device):
                 loss, has_weight, *buffers = torch.vmap(of_row, randomness="different")(*leaves)
@@ -192,14 +193,14 @@ class TorchWaves:
         return _Results(loss.detach(), self._taken_gradients(params), state), has_weight.tolist()
 
     def _loss_of_row(
-        self, params: Tensors, state: Tensors, batches: list[PyTree]
+        self, params: Tensors, state: Tensors, batches: list[PyTree], is_observed: bool
     ) -> tuple[torch.Tensor, ...]:
         """Return the weighted mean of the losses, whether all have weight, and the new buffers."""
         tensors = {f"module.{name}": tensor for name, tensor in (params | state).items()}
         values, weights = [], []
         for batch in batches:
             # This call also updates the entry of a buffer that the module assigns.
-            loss = torch.func.functional_call(self._objective, tensors, (batch,))
+            loss = torch.func.functional_call(self._objective, tensors, (batch, is_observed))
             loss = weighted(loss, sample_count(batch))
             values.append(loss.value.to(self._model._float))
             weights.append(torch.as_tensor(loss.weight, device=loss.value.device).detach())
@@ -225,7 +226,9 @@ class _Objective(torch.nn.Module):
         self.module = module
         self.loss = loss
 
-    def forward(self, batch: PyTree) -> Any:
+    def forward(self, batch: PyTree, is_observed: bool) -> Any:
+        if not is_observed:
+            return self.loss(batch)
         return torch_losses.observed_loss(lambda: self.loss(batch), is_mapped=True)
 
 
