@@ -44,8 +44,8 @@ class WaveBatches(NamedTuple):
     """The inputs of several gradients, each of which is a *row*.
 
     Attributes:
-        stacked: The micro-batches, each with a leading axis for the rows. They hold arbitrary
-            samples for the rows that are not ``usual``.
+        stacked: The micro-batches, each with a leading axis for the rows. The rows that are not
+            ``usual`` repeat one that is.
         seeds: The seed of each row's forward pass.
         usual: The rows that are neither padding nor smaller.
         smaller: The micro-batches of each row that has fewer samples than the batch size.
@@ -121,14 +121,22 @@ class BatchReader:
 
         ``streams`` holds the data of the workers' keys.
         """
-        shards = [self.data[max(worker, 0)] for worker in workers.tolist()]
-        sizes = np.array(list(map(len, shards)), np.int32)
         is_real = workers >= 0
         is_usual = is_real & (self._size_of_batches[workers] == self.batch_size)
-        positions, seeds = self._draw_rows(streams, steps, sizes)
+        smaller = {}
+        for k in np.flatnonzero(is_real & ~is_usual).tolist():
+            stream = HostStream.of(jax.random.wrap_key_data(streams[k]))
+            smaller[k], _ = self.read(int(workers[k]), stream, int(steps[k]))
+        shards = [self.data[worker] for worker in workers.tolist()]
+        positions, seeds = self._draw_rows(
+            streams, steps, np.array(list(map(len, shards)), np.int32)
+        )
+        if not is_usual.any():
+            return WaveBatches([], seeds.tolist(), [], smaller)
         if self.is_full_batch:
             positions = np.tile(np.arange(self.batch_size), (len(workers), 1, 1))
-        positions = np.where(is_usual[:, None, None], positions, 0)
+        source = np.where(is_usual, np.arange(len(workers)), is_usual.argmax())
+        shards, positions = [shards[k] for k in source], positions[source]
         # One read serves all consecutive rows of a data set, and these are usually all rows.
         parts = [
             dataset.read(np.concatenate([shard.indices_at(row.ravel()) for shard, row in rows]))
@@ -139,15 +147,12 @@ class BatchReader:
         samples = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
         samples = jax.tree.map(lambda leaf: leaf.reshape(positions.shape + leaf.shape[1:]), samples)
         stacked = [jax.tree.map(itemgetter(np.s_[:, k]), samples) for k in range(self.accumulate)]
-        smaller = {
-            k: self.read_with_jax_key(workers[k], jax.random.wrap_key_data(streams[k]), steps[k])[0]
-            for k in np.flatnonzero(is_real & ~is_usual).tolist()
-        }
         return WaveBatches(stacked, seeds.tolist(), np.flatnonzero(is_usual).tolist(), smaller)
 
     def _draw_rows(self, *columns: np.ndarray) -> list[np.ndarray]:
         """Do :func:`_draw_wave` in blocks of one size, which are compiled only once."""
-        draw = partial(_draw_wave, self.sampling, self.batch_size, self.accumulate)
+        size = 1 if self.is_full_batch else self.batch_size  # A full batch needs only the seeds.
+        draw = partial(_draw_wave, self.sampling, size, self.accumulate)
         count = len(columns[0])
         block_rows = min(BLOCK_STEPS, self._most_steps)
         blocks = np.arange(count + -count % block_rows).reshape(-1, block_rows) % count

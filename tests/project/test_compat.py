@@ -145,6 +145,14 @@ jax.devices()
     assert re.search(r"^I\d{4} ", log, re.MULTILINE)
 
 
+def test_jax_buffer_callback():
+    contexts = []
+    shape = jax.ShapeDtypeStruct((1,), np.float32)
+    ask = compat.buffer_callback(lambda context, *_: contexts.append(type(context)), shape)
+    jax.jit(ask)(np.zeros(1, np.float32)).block_until_ready()
+    assert hasattr(*contexts, "stream")
+
+
 def test_jax_canonicalize_value_handlers():
     constant = np.zeros(2)
     for value in (1, 2):

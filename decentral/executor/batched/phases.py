@@ -54,7 +54,8 @@ class PhasedExecutor(BatchedExecutor):
         self._problems: Any = layout.setup.problems
         distinct = list(dict.fromkeys(self._problems))
         self.problem_of_seeds = np.array(list(map(distinct.index, self._problems)))
-        self._most_rows = most_rows(self.program.problem)
+        is_sum = any(op.is_reduction for op in self.program.active_groups())
+        self._most_rows = most_rows(self.program.problem, is_sum=is_sum)
         self._gradient_scale = jax.device_get(self.context.gradient_scale)
         self._streams = jax.device_get(_gradient_streams(self.context.keys))
 
@@ -128,7 +129,7 @@ class PhasedExecutor(BatchedExecutor):
         self.banks = apply(self.banks, events, gradient, self.context)
 
     def _batches(self, seed_index: int, workers: np.ndarray, counts: np.ndarray) -> Any:
-        """Read the batches of some gradients, whose seeds share a problem. Padding has no worker."""
+        """Read the batches of gradients whose seeds share a problem. Padding has no worker."""
         is_real = workers < len(self._streams)
         return self._problems[seed_index].batches.read_wave(
             np.where(is_real, workers % self.program.n_workers, -1),
@@ -176,7 +177,9 @@ class PhasedExecutor(BatchedExecutor):
                 losses[part], tensors, of_part = problem.wave_oracle.gradients(
                     point.tensors, of_part, batches, weights[part]
                 )
-                total = tensors if total is None else jax.tree.map(lambda a, b: a + b, total, tensors)
+                total = (
+                    tensors if total is None else jax.tree.map(lambda a, b: a + b, total, tensors)
+                )
                 for leaf, new in zip(*map(jax.tree.leaves, (states, of_part)), strict=True):
                     leaf[owners[part]] = new
         total = jax.tree.map(jnp.zeros_like, point.tensors) if total is None else total
@@ -196,7 +199,9 @@ def _independent_parts(
         turns[order] = np.arange(len(terms)) - np.searchsorted(in_order, in_order)
     layers = np.split(terms[np.argsort(turns, kind="stable")], np.cumsum(np.bincount(turns)))[:-1]
     return [
-        part for layer in layers for part in np.array_split(layer, math.ceil(len(layer) / most_rows))
+        part
+        for layer in layers
+        for part in np.array_split(layer, math.ceil(len(layer) / most_rows))
     ]
 
 

@@ -212,7 +212,9 @@ def checked_rounds(experiment: Experiment) -> dict[str, SearchRound]:
 def runnable_setups(experiment: Experiment, batch_size: int = 1) -> list[Setup]:
     """Return the setup of each method with its events."""
     if batch_size > 1:
-        return with_events([setup.among(batch_size) for setup in checked_setups(experiment)])
+        return with_events(
+            [setup.among(batch_size, batch_size) for setup in checked_setups(experiment)]
+        )
     return with_events(checked_setups(experiment, may_stream=experiment.devices is None))
 
 

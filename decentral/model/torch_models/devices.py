@@ -11,9 +11,8 @@ import jax
 import jax.core
 import numpy as np
 import torch
-from jax.experimental.buffer_callback import buffer_callback
 
-from decentral._internal import gpus
+from decentral._internal import compat, gpus
 from decentral._internal.arrays import default_device
 from decentral.errors import Conflict, InvalidInput
 
@@ -96,7 +95,7 @@ def borrowed(device: jax.Device) -> Iterator[torch.device]:
 def _stream_of_jax(device: jax.Device) -> torch.cuda.Stream:
     """Return the stream on which JAX computes, which it tells only to a callback."""
     addresses = []
-    ask = buffer_callback(
+    ask = compat.buffer_callback(
         lambda context, *_: addresses.append(context.stream), jax.ShapeDtypeStruct((1,), np.float32)
     )
     with jax.core.eval_context(), jax.disable_jit(False):

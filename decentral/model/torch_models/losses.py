@@ -136,7 +136,9 @@ def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
         yield
 
 
-def observed_loss(compute: Callable[[], Any], *, is_mapped: bool = False) -> torch.Tensor | WeightedMean:
+def observed_loss(
+    compute: Callable[[], Any], *, is_mapped: bool = False
+) -> torch.Tensor | WeightedMean:
     """Call a loss function, and return its result as a ``WeightedMean`` if its weight is known."""
     with _CrossEntropies(with_scores=False, is_mapped=is_mapped) as seen:
         loss = compute()

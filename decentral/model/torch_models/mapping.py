@@ -48,7 +48,9 @@ class Mapper:
             yield
             return
         is_cuda = device.type == "cuda"
-        generator = torch.cuda.default_generators[device.index] if is_cuda else torch.default_generator
+        generator = (
+            torch.cuda.default_generators[device.index] if is_cuda else torch.default_generator
+        )
 
         def states() -> str | None:
             is_watched = self._needs_corrections is None
@@ -108,7 +110,11 @@ def _embedding(
     return vectors.where(indices[..., None] != padding_idx % len(table), vectors.detach())
 
 
-_CORRECTED: dict[Any, Any] = {functional.dropout: _dropout, functional.embedding: _embedding, torch.Tensor.requires_grad.__get__: _requires_grad,}
+_CORRECTED: dict[Any, Any] = {
+    functional.dropout: _dropout,
+    functional.embedding: _embedding,
+    torch.Tensor.requires_grad.__get__: _requires_grad,
+}
 
 
 class _MasksByRow(compat.dispatch_mode_class()):

@@ -165,14 +165,18 @@ class TorchWaves:
         device = next(iter(params.values())).device
         with (
             model._loaded({}, {}, device, training=True),
-            warnings.catch_warnings(action="ignore"),  # Some operators announce a loop of their own.
+            warnings.catch_warnings(action="ignore"),  # Some operators announce their own loop.
         ):
             params = {name: tensor.detach().requires_grad_() for name, tensor in params.items()}
             state = {
                 name: buffers.to(model._buffers[name].dtype, copy=True)
                 for name, buffers in state.items()
             }
-            inputs = params if weights is None else {}, state, model._tensors(batches.stacked, device)
+            inputs = (
+                params if weights is None else {},
+                state,
+                model._tensors(batches.stacked, device),
+            )
             is_observed = not model._weight_cancels(batches.stacked, len(batches.seeds))
             # JAX takes a pytree apart much faster than PyTorch.
             leaves, structure = jax.tree.flatten(inputs)
