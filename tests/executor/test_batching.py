@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentral.executor.batched.schedule import choose_widths, make_plan
+from decentral.executor.batched.schedule import choose_widths, gradients_per_wave, make_plan
 from decentral.trace.ops import EXCHANGE, GRADIENT, Op, Operand
 from decentral.trace.slots import assign_slots
 from decentral.trace.trace import Trace
@@ -69,6 +69,33 @@ def test_waves_respect_read_and_write_dependencies(trace, data):
         places = set(zip(wave[mine], plan.column[mine], strict=True))
         assert len(places) == mine.sum(), "no two events of an op share a place"
         assert (plan.column[mine] < width).all()
+
+
+@pytest.mark.slow
+@settings(max_examples=150, deadline=None)
+@given(traces(), st.data(), st.booleans())
+def test_a_plan_in_phases_keeps_the_gradients_apart(trace, data, is_serial):
+    evaluations = sorted(data.draw(st.lists(st.integers(0, len(trace)), max_size=3)))
+    widths = [1 if is_serial and code else data.draw(st.integers(1, 3)) for code in range(4)]
+    plan = make_plan(
+        trace, evaluations, widths, is_serial=is_serial, problem_of_seeds=np.zeros(1, int)
+    )
+    wave = check_order(trace, plan, evaluations)
+    of_gradients, of_others = wave[trace.op == 0], wave[trace.op != 0]
+    assert not set(of_gradients) & set(of_others)
+    assert not is_serial or len(set(of_others)) == len(of_others)
+
+
+@pytest.mark.slow
+def test_a_gradient_waits_for_others_while_any_other_event_is_ready():
+    operands = [[0, -1], [1, 2], [1, -1], [2, 3], [3, -1]]
+    trace = Trace.from_arrays(
+        np.arange(5.0), [0, 1, 0, 1, 0], operands, n_workers=4, ops=(GRADIENT, EXCHANGE)
+    )
+    problems = np.zeros(1, int)
+    assert gradients_per_wave(trace, np.zeros(0, int), problems, most=64) == 3
+    plan = make_plan(trace, [], [3, 1], problem_of_seeds=problems)
+    assert check_order(trace, plan, []).tolist() == [2, 0, 2, 1, 2]
 
 
 @pytest.mark.slow

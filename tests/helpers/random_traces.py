@@ -52,14 +52,13 @@ GROUPS = Groups.of(
 
 
 @st.composite
-def traces(draw, names=NAMES):
+def traces(draw, names=NAMES, favored=()):
     """Draw a trace with an arbitrary sequence of ops, in which every buffer slot is opened
-    before it is used.
+    before it is used. The ``favored`` ops are frequent, and the trace is then long.
     """
     ops = tuple(OPS[name] for name in names)
-    choices = draw(
-        st.lists(st.tuples(st.sampled_from(names), st.integers(0, 10**6)), min_size=1, max_size=50)
-    )
+    events = st.tuples(st.sampled_from([*favored * 6, *names]), st.integers(0, 10**6))
+    choices = draw(st.lists(events, min_size=40 if favored else 1, max_size=50))
     op, operands, opened = (
         [],
         [],

@@ -212,8 +212,6 @@ def test_the_other_algorithms_are_rejected(kind, small_problem):
 
 def test_features_that_trace_the_gradient_are_rejected(small_problem):
     arguments = small_problem, topology.named("ring", n=4)
-    with raises_invalid("executor"):
-        simulate(*arguments, decentral.Gossip(loops.OPTIMIZER), stop=1.0, executor="batched")
     with raises_invalid("problem", "two stages"):
         simulate(
             *arguments,

@@ -15,7 +15,7 @@ from decentral.trace.groups import Groups
 from decentral.trace.merging import merge
 from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
-from tests.helpers.random_traces import ANSWERED, GROUPS, RING, N, matrix, traces
+from tests.helpers.random_traces import ANSWERED, GROUPS, NAMES, RING, N, matrix, traces
 from tests.helpers.series import in_series
 
 # Random traces may have overlapping exchanges. Both executors then use the weight 1, which is all
@@ -32,8 +32,8 @@ ALGORITHM = A2CiD2(
 )
 
 
-def final(trace, executor, algorithm=ALGORITHM):
-    task = problem.quadratic(n=N, d=3, noise=0.3, seed=1)
+def final(trace, executor, algorithm=ALGORITHM, task=None):
+    task = task or problem.quadratic(n=N, d=3, noise=0.3, seed=1)
     record = Record(events=(len(trace),), states=True, evaluate=False)
     with in_series(executor == "serial"):
         executor = "batched" if executor == "serial" else executor
@@ -63,6 +63,27 @@ def test_a_server_and_workers(trace):
     eager = final(trace, "sequential", algorithm)
     for executor in ("batched", "serial"):
         np.testing.assert_allclose(final(trace, executor, algorithm), eager, rtol=1e-11, atol=1e-12)
+
+
+@pytest.mark.xslow
+@pytest.mark.filterwarnings("ignore:.*no (worker computed a gradient|gradient of)")
+@pytest.mark.parametrize("has_server", [False, True])
+@settings(max_examples=4, deadline=None, phases=NO_SHRINKING)
+@given(data=st.data())
+def test_a_pytorch_model_with_statistics_and_dropout(has_server, data):
+    nn = pytest.importorskip("torch").nn
+    pytest.importorskip("torch").manual_seed(0)
+    layers = nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Dropout(0.3), nn.Linear(4, 2)
+    inputs = np.random.default_rng(0).normal(size=(64, 3))
+    samples = inputs, (inputs[:, 0] > 0).astype(int)
+    task = decentral.Problem.from_torch(nn.Sequential(*layers).double(), samples, n=N, batch_size=8)
+    # The gradients must be frequent to fill a wave.
+    gradients = ("gradient", "gradient_start", "gradient_commit")
+    names = (*ANSWERED, *gradients) if has_server else NAMES
+    trace = merge(data.draw(st.lists(traces(names, favored=gradients), min_size=2, max_size=2)))
+    algorithm = decentral.AsyncLocalSGD(ALGORITHM.optimizer, buffer=2) if has_server else ALGORITHM
+    expected = final(trace, "sequential", algorithm, task)
+    np.testing.assert_allclose(final(trace, "batched", algorithm, task), expected, atol=1e-9)
 
 
 def trace_of(*events, seed=0, groups=GROUPS):

@@ -137,7 +137,9 @@ class TorchWaves:
                 remaining = [k for k in remaining if not has_weight[k]]
         if results is None:
             loss = next(iter(params.values())).new_zeros(len(batches.seeds))
-            results = _Results(loss, *jax.tree.map(torch.zeros_like, (params, state)))
+            # A sum keeps the negative zeros of missing gradients only if it starts with them.
+            gradient = {name: torch.full_like(tensor, -0.0) for name, tensor in params.items()}
+            results = _Results(loss, gradient, jax.tree.map(torch.zeros_like, state))
         device = results.loss.device
         for k in [*remaining, *batches.smaller]:
             of_row = partial(jax.tree.map, itemgetter(k))
