@@ -40,6 +40,8 @@ def _decentral(framework: str, n: int, algorithm: dict, model: str) -> Job:
         "topology": "complete",
         "algorithm": {"optimizer": LEARNING_RATE, "local_steps": LOCAL_STEPS} | algorithm,
         "record": {"count": 1, "evaluate": False},
+        # Both lengths must have the executor that a long run gets.
+        "executor": "batched" if framework == "torch" else "auto",
     }
 
     def run(rounds: int) -> float:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import decentral as dc
+from decentral._internal import host_memory
 from decentral.experiment.checkpoints import Checkpoints
 from decentral.simulation.inputs import setup_of
 from tests.helpers.errors import raises_invalid
@@ -369,3 +370,19 @@ def test_the_automatic_choice(changes, kind, options, executor):
     algorithm = {"kind": kind, "optimizer": SGD}
     setup = setup_of(perceptron(**changes), "ring", algorithm, **{"stop": 200.0} | options)
     assert setup.executor == executor
+
+
+@pytest.mark.xslow
+def test_a_run_whose_waves_do_not_fit_is_sequential(monkeypatch):
+    def stop(evaluation):
+        raise dc.StopRun
+
+    def executor(available_bytes):
+        monkeypatch.setattr(host_memory, "available_bytes", lambda: available_bytes)
+        # The messages of twenty steps are in flight, which only the events reveal.
+        cluster = dc.Cluster(links=dc.Links(latency_s=20.0))
+        problem = perceptron(inputs=784, hidden=32)
+        options = {"cluster": cluster, "stop": 200.0, "callback": stop}
+        return dc.simulate(problem, "ring", dc.SGP(SGD), dc.Mailbox(), **options).info["executor"]
+
+    assert [executor(size) for size in (2**31, 2**27)] == ["batched", "sequential"]

@@ -12,7 +12,7 @@ import dataclasses
 import math
 from collections.abc import Callable
 from functools import partial
-from operator import itemgetter
+from operator import add, itemgetter
 from typing import Any
 
 import jax
@@ -59,17 +59,13 @@ class PhasedExecutor(BatchedExecutor):
         self._gradient_scale = jax.device_get(self.context.gradient_scale)
         self._streams = jax.device_get(_gradient_streams(self.context.keys))
 
-    def _fixed_widths(self, trace: Trace, actual_evaluations: np.ndarray) -> tuple[int, ...]:
-        earlier = self._earlier_shapes()
-        if self._adopted_widths or (earlier and earlier.widths):
-            return self._adopted_widths or earlier.widths  # type: ignore[union-attr]
-        beginning = trace if self._stream is None else self._stream.sample
-        evaluations = self._uninterrupted_evaluations(beginning)
+    def _widths_for(self, beginning: Trace, evaluations: np.ndarray) -> tuple[int, ...]:
+        assert self.problem_of_seeds is not None
         rows = gradients_per_wave(beginning, evaluations, self.problem_of_seeds, self._most_rows)
-        widths = super()._fixed_widths(trace, None)
+        widths = super()._widths_for(beginning, evaluations)
         return tuple(
             rows if width and asks_for_gradient(op) else width
-            for op, width in zip(trace.ops, widths, strict=True)
+            for op, width in zip(beginning.ops, widths, strict=True)
         )
 
     def _capacities(self, events: np.ndarray) -> tuple[int, int]:
@@ -177,9 +173,7 @@ class PhasedExecutor(BatchedExecutor):
                 losses[part], tensors, of_part = problem.wave_oracle.gradients(
                     point.tensors, of_part, batches, weights[part]
                 )
-                total = (
-                    tensors if total is None else jax.tree.map(lambda a, b: a + b, total, tensors)
-                )
+                total = tensors if total is None else jax.tree.map(add, total, tensors)
                 for leaf, new in zip(*map(jax.tree.leaves, (states, of_part)), strict=True):
                     leaf[owners[part]] = new
         total = jax.tree.map(jnp.zeros_like, point.tensors) if total is None else total

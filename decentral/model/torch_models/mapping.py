@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -113,7 +114,7 @@ def _embedding(
 _CORRECTED: dict[Any, Any] = {
     functional.dropout: _dropout,
     functional.embedding: _embedding,
-    torch.Tensor.requires_grad.__get__: _requires_grad,
+    inspect.getattr_static(torch.Tensor, "requires_grad").__get__: _requires_grad,
 }
 
 

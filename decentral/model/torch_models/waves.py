@@ -57,6 +57,7 @@ class TorchWaves:
         self._objective = _Objective(model._module, model._objective)
         self._can_map: dict[bool, bool] = {}
 
+    @torch.inference_mode(False)
     def gradients(
         self,
         params: PyTree,
@@ -83,6 +84,7 @@ class TorchWaves:
             loss, gradient, state = jax.tree.map(lambda part: handed_over(part, device), results)
         return loss, gradient, state or None
 
+    @torch.inference_mode(False)
     def can_map(self, *, is_sum: bool) -> bool:
         """Return whether mapped rows get the results that they get alone, by a trial."""
         if is_sum not in self._can_map:
