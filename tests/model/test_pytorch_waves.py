@@ -1,5 +1,6 @@
 """The batched executor gives a PyTorch model the results of the sequential one."""
 
+import dataclasses
 import random
 import traceback
 from unittest import mock
@@ -35,8 +36,9 @@ class Network(nn.Module):
         self.table = nn.Embedding(5, 8, padding_idx=0)
         self.last = nn.Linear(8, 3)
         self.register_buffer("total", torch.tensor(0))
+        self.alias = self.last
+        self.decayed = [self.last.weight]
         self.function = function
-        self.generator = np.random.default_rng(0)
 
     def forward(self, inputs):
         return self.last(self.function(self, self.first(inputs)) + self.table.weight[1])
@@ -92,9 +94,18 @@ def recomputation(module, hidden):
     return checkpoint(dropout, module, hidden, use_reentrant=False)
 
 
+def listed_parameter(module, hidden):
+    return hidden * (1 + 1e-6 * module.decayed[0].square().sum())
+
+
+def notices_mapping(module, hidden):
+    return hidden * (1.0 if isinstance(module.last.weight, nn.Parameter) else 1.01)
+
+
 IS_MAPPED = {
     **dict.fromkeys((dropout, transposed_dropout, attention, padded_tokens, assigned_buffer), True),
     **dict.fromkeys((noise, python_random, branch, clipped_backward, recomputation), False),
+    **dict.fromkeys((listed_parameter, notices_mapping), False),
 }
 
 
@@ -139,7 +150,8 @@ def rows_by_loop(problem, algorithm=None, **options):
 
 @pytest.mark.sample(
     *("transposed_dropout-gossip", "padded_tokens-gossip", "assigned_buffer-sgd"),
-    *("python_random-gossip", "clipped_backward-sgd"),
+    *("python_random-gossip", "clipped_backward-sgd", "listed_parameter-sgd"),
+    "notices_mapping-sgd",
 )
 @pytest.mark.parametrize("kind", ["gossip", "sgd"])
 @pytest.mark.parametrize("function", IS_MAPPED)
@@ -189,6 +201,31 @@ def test_ignored_labels_and_smaller_batches(kind, accumulate):
     assert rows_by_loop(problem, {"kind": kind, "optimizer": SGD}, stop=12.0)
 
 
+def test_one_row_without_labels_among_others():
+    inputs, labels = (array.reshape(N, -1, *array.shape[1:]) for array in samples())
+    labels[3] = -100
+    assert rows_by_loop(problem_of(data=list(zip(inputs, labels, strict=True))), dc.DPSGD(SGD))
+
+
+def test_a_loss_that_can_be_mapped_only_while_it_is_watched():
+    def smoothed(module, batch):
+        weight = torch.tensor([1.0, 2.0, 5.0])
+        return functional.cross_entropy(module(batch[0]), batch[1], weight, label_smoothing=0.1)
+
+    assert not rows_by_loop(problem_of(assigned_buffer, loss=smoothed), dc.SGD(SGD))
+
+
+@pytest.mark.xslow
+def test_two_gradients_may_share_a_batch():
+    @dc.pytree
+    class Twice(dc.DPSGD):
+        def requirements(self, *arguments):
+            options = {"local_steps": 2, "exact_rounds": True, "gradients_per_batch": 2}
+            return dataclasses.replace(super().requirements(*arguments), **options)
+
+    assert not rows_by_loop(problem_of(), Twice(SGD))
+
+
 def test_an_all_reduce_passes_the_statistics_through_each_workers_batches():
     assert not rows_by_loop(problem_of(), dc.SGD(SGD), protocol=dc.AllReduce(accumulate=3))
 
@@ -227,16 +264,17 @@ def test_code_that_keeps_its_tensors_sees_every_batch():
 # -- errors ----------------------------------------------------------------------------------------
 
 
-def test_an_error_keeps_its_type_and_traceback():
+@pytest.mark.parametrize(("lookup", "error"), [("table", IndexError), ("one_hot", RuntimeError)])
+def test_an_error_keeps_its_type_and_traceback(lookup, error):
     def overflowing(module, hidden):
-        return hidden + module.table((hidden[:, 0].detach() * 0).long() + module.total // 5)
-
-    def counting(module, hidden):
         module.total += module.training
-        return overflowing(module, hidden)
+        indices = module.total.expand(len(hidden)) // 3
+        if lookup == "table":
+            return hidden + module.table(indices * module.training)
+        return hidden + functional.one_hot(indices * module.training, 8)
 
-    with pytest.raises(IndexError) as raised:
-        trained(problem_of(counting), stop=60.0)
+    with pytest.raises(error) as raised:
+        trained(problem_of(overflowing), stop=60.0)
     assert "overflowing" in [frame.name for frame in traceback.extract_tb(raised.tb)]
 
 
@@ -340,9 +378,10 @@ def test_the_trials_of_a_search_share_their_waves():
     assert_agree(actual, search("sequential"))
 
 
-def perceptron(inputs=6, hidden=8, n=32, batch_size=4, layer=nn.Tanh):
+def perceptron(inputs=6, hidden=8, n=32, batch_size=4, layer=nn.Tanh, n_small=0):
     module = nn.Sequential(nn.Linear(inputs, hidden), layer(), nn.Linear(hidden, 3))
-    data = np.ones((n * batch_size, inputs), np.float32), np.zeros(n * batch_size, int)
+    sizes = [batch_size - (k >= n - n_small) for k in range(n)]
+    data = [(np.ones((size, inputs), np.float32), np.zeros(size, int)) for size in sizes]
     return dc.Problem.from_torch(module, data, n=n, batch_size=batch_size)
 
 
@@ -363,6 +402,8 @@ def perceptron(inputs=6, hidden=8, n=32, batch_size=4, layer=nn.Tanh):
         ({"inputs": 784, "hidden": 128, "batch_size": 128}, "dpsgd", {}, "sequential"),
         ({"inputs": 784, "hidden": 128, "n": 1000}, "dpsgd", {}, "sequential"),
         ({"inputs": 2, "hidden": 512, "batch_size": 512}, "dpsgd", {}, "sequential"),
+        ({"n_small": 10}, "dpsgd", {}, "batched"),
+        ({"n_small": 20}, "dpsgd", {}, "sequential"),
         ({"layer": nn.RReLU}, "dpsgd", {}, "sequential"),
     ],
 )

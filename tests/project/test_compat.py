@@ -332,6 +332,8 @@ def test_torch_module_buffers(torch):
     layer.register_buffer("cache", torch.ones(1), persistent=False)
     compat.own_buffers(layer)["cache"] = torch.zeros(1)
     assert layer.cache == 0
+    compat.own_parameters(layer)["bias"] = torch.ones(1)
+    assert layer.bias == 1
     assert not compat.is_persistent(layer, "cache")
     assert compat.is_persistent(layer, "running_mean")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, TypeVar
 
 import jax
 import torch
@@ -16,6 +16,7 @@ from decentral._internal import compat
 from decentral._internal.global_generators import global_states
 from decentral.simulation.contents import content_hash
 
+T = TypeVar("T")
 _aten = torch.ops.aten
 _DROPOUT_DRAWS = (_aten.bernoulli.p, _aten.bernoulli_.float, _aten.native_dropout.default)
 """The operators of dropout, whose first argument has the rows as its first axis under ``vmap``."""
@@ -26,44 +27,47 @@ class NotMappableError(Exception):
 
 
 class Mapper:
-    """The source of the contexts for the calls of ``vmap`` on one model.
+    """The caller of a model's mapped forward passes, which corrects them only if they need it.
 
     Mapped code cannot branch on its data, so it does the same in every call until the user edits
-    something. Only the first call after :meth:`expect_edits` is therefore watched closely.
+    something. It is therefore examined only after :meth:`expect_edits`. That pass is thrown away,
+    because PyTorch may round otherwise while it is watched.
     """
 
     def __init__(self) -> None:
-        self._needs_corrections: bool | None = None
+        self._route: Literal["plain", "corrected", "none"] | None = None
 
     def expect_edits(self) -> None:
-        self._needs_corrections = None
+        self._route = None
 
-    @contextlib.contextmanager
-    def as_if_alone(self, seeds: Sequence[int], device: torch.device) -> Iterator[None]:
-        """Return the context of a call whose rows have these seeds.
+    def call(self, forward: Callable[[], T], seeds: Sequence[int], device: torch.device) -> T:
+        """Return the result of a forward pass whose rows have these seeds. It may run repeatedly.
 
         Raises:
-            NotMappableError: The code draws other random numbers than dropout masks, or has hooks.
+            NotMappableError: The rows would not get the results that they get alone.
         """
-        if self._needs_corrections is False:
-            yield
-            return
         is_cuda = device.type == "cuda"
         generator = (
             torch.cuda.default_generators[device.index] if is_cuda else torch.default_generator
         )
-
-        def states() -> str | None:
-            is_watched = self._needs_corrections is None
-            return content_hash([global_states(), generator.get_state()]) if is_watched else None
-
-        before = states()
-        masks, corrections = _MasksByRow(seeds, generator), _Corrections()
-        with masks, corrections:
-            yield
-        if states() != before:
+        if self._route is None:
+            self._route = "none"
+            before = content_hash([global_states(), generator.get_state()])
+            with _MasksByRow(seeds, generator) as masks, _Corrections() as corrections:
+                forward()
+            if content_hash([global_states(), generator.get_state()]) == before:
+                self._route = "corrected"
+                # Some operators can be mapped only while they are watched.
+                with contextlib.suppress(Exception):
+                    if not (masks.is_used or corrections.is_used):
+                        forward()
+                        self._route = "plain"
+        if self._route == "none":
             raise NotMappableError
-        self._needs_corrections = masks.is_used or corrections.is_used
+        if self._route == "plain":
+            return forward()
+        with _MasksByRow(seeds, generator), _Corrections():
+            return forward()
 
 
 class _Corrections(TorchFunctionMode):
@@ -74,6 +78,10 @@ class _Corrections(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
     ) -> Any:
+        for operand in jax.tree.leaves([*args, *(kwargs or {}).values()]):
+            # The module has kept this parameter somewhere else, where it was not replaced.
+            if isinstance(operand, torch.nn.Parameter) and operand.requires_grad:
+                raise NotMappableError
         if func in _CORRECTED:
             self.is_used = True
             func = _CORRECTED[func]
@@ -103,17 +111,26 @@ def _embedding(
     """Look up vectors. ``vmap`` joins the rows' tables, and then knows only the first one's end."""
     if any(options.values()):
         raise NotMappableError
-    valid = torch.arange(len(table), device=table.device)
-    indices = functional.embedding(indices, valid[:, None])[..., 0]  # This checks their range.
-    vectors = functional.embedding(indices, table)
+    vectors = functional.embedding(_in_range(indices, len(table)), table)
     if padding_idx is None:
         return vectors
     return vectors.where(indices[..., None] != padding_idx % len(table), vectors.detach())
 
 
+def _one_hot(indices: torch.Tensor, num_classes: int) -> torch.Tensor:
+    return functional.one_hot(_in_range(indices, num_classes), num_classes)
+
+
+def _in_range(indices: torch.Tensor, count: int) -> torch.Tensor:
+    """Return the indices, after a lookup that fails unless they are from 0 to ``count - 1``."""
+    valid = torch.arange(count, device=indices.device)
+    return functional.embedding(indices, valid[:, None])[..., 0]
+
+
 _CORRECTED: dict[Any, Any] = {
     functional.dropout: _dropout,
     functional.embedding: _embedding,
+    functional.one_hot: _one_hot,
     inspect.getattr_static(torch.Tensor, "requires_grad").__get__: _requires_grad,
 }
 

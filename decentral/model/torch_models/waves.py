@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable
+from collections.abc import Iterator
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ import jax
 import numpy as np
 import torch
 
+from decentral._internal import compat
 from decentral._internal.arrays import default_device
 from decentral._internal.pytrees import PyTree
 from decentral.data.batches import WaveBatches
@@ -54,7 +55,13 @@ class TorchWaves:
     def __init__(self, model: Any, example: list[PyTree]) -> None:
         self._model = model
         self._example = example
-        self._objective = _Objective(model._module, model._objective)
+        names = {id(parameter): name for name, parameter in model._trainable.items()}
+        self._parameter_places = [
+            (owner, key, names[id(parameter)])
+            for owner in map(compat.own_parameters, model._module.modules())
+            for key, parameter in owner.items()
+            if id(parameter) in names
+        ]
         self._can_map: dict[bool, bool] = {}
 
     @torch.inference_mode(False)
@@ -167,30 +174,34 @@ class TorchWaves:
         """
         model = self._model
         device = next(iter(params.values())).device
+        params = {name: tensor.detach().requires_grad_() for name, tensor in params.items()}
+        is_observed = not model._weight_cancels(batches.stacked, len(batches.seeds))
+
+        def forward() -> tuple[torch.Tensor, ...]:
+            # The code may change these copies in place.
+            buffers = {
+                name: rows.to(model._buffers[name].dtype, copy=True) for name, rows in state.items()
+            }
+            tensors = model._tensors(batches.stacked, device)
+            # JAX takes a pytree apart much faster than PyTorch.
+            leaves, structure = jax.tree.flatten(
+                (params if weights is None else {}, buffers, tensors)
+            )
+
+            def of_row(*leaves: torch.Tensor) -> tuple[torch.Tensor, ...]:
+                own_params, own_state, own_batches = structure.unflatten(leaves)
+                with self._holding(own_params or params, own_state):
+                    loss, has_weight = self._loss_of_row(own_batches, is_observed)
+                    return loss, has_weight, *map(model._checked_buffer, state)
+
+            with model._autocast(device):
+                return torch.vmap(of_row, randomness="different")(*leaves)
+
         with (
             model._loaded({}, {}, device, training=True),
             warnings.catch_warnings(action="ignore"),  # Some operators announce their own loop.
         ):
-            params = {name: tensor.detach().requires_grad_() for name, tensor in params.items()}
-            state = {
-                name: buffers.to(model._buffers[name].dtype, copy=True)
-                for name, buffers in state.items()
-            }
-            inputs = (
-                params if weights is None else {},
-                state,
-                model._tensors(batches.stacked, device),
-            )
-            is_observed = not model._weight_cancels(batches.stacked, len(batches.seeds))
-            # JAX takes a pytree apart much faster than PyTorch.
-            leaves, structure = jax.tree.flatten(inputs)
-
-            def of_row(*leaves: torch.Tensor) -> tuple[torch.Tensor, ...]:
-                own_params, own_state, own_batches = structure.unflatten(leaves)
-                return self._loss_of_row(own_params or params, own_state, own_batches, is_observed)
-
-            with model._autocast(device), model._mapper.as_if_alone(batches.seeds, device):
-                loss, has_weight, *buffers = torch.vmap(of_row, randomness="different")(*leaves)
+            loss, has_weight, *buffers = model._mapper.call(forward, batches.seeds, device)
             if weights is None:
                 loss.backward(torch.ones_like(loss))
             elif has_weight.all():
@@ -200,23 +211,45 @@ class TorchWaves:
         state = {name: model._storable(name, new) for name, new in zip(state, buffers, strict=True)}
         return _Results(loss.detach(), self._taken_gradients(params), state), has_weight.tolist()
 
+    @contextlib.contextmanager
+    def _holding(self, params: Tensors, state: Tensors) -> Iterator[None]:
+        """Put mapped tensors in the place of the module's own.
+
+        ``torch.func.functional_call`` would leave one behind in a layer that has two names.
+        """
+        places = [(owner, key, params[name]) for owner, key, name in self._parameter_places]
+        for name, buffer in state.items():
+            owners = self._model._buffer_owners[name]
+            places += [(compat.own_buffers(layer), key, buffer) for layer, key in owners]
+        originals = [(owner, key, owner[key]) for owner, key, _ in places]
+        try:
+            for owner, key, tensor in places:
+                owner[key] = tensor
+            yield
+        finally:
+            for owner, key, tensor in originals:
+                owner[key] = tensor
+
     def _loss_of_row(
-        self, params: Tensors, state: Tensors, batches: list[PyTree], is_observed: bool
-    ) -> tuple[torch.Tensor, ...]:
-        """Return the weighted mean of the losses, whether all have weight, and the new buffers."""
-        tensors = {f"module.{name}": tensor for name, tensor in (params | state).items()}
+        self, batches: list[PyTree], is_observed: bool
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the weighted mean of the micro-batches' losses, and whether all have weight."""
+        model = self._model
         values, weights = [], []
         for batch in batches:
-            # This call also updates the entry of a buffer that the module assigns.
-            loss = torch.func.functional_call(self._objective, tensors, (batch, is_observed))
+            objective = partial(model._objective, batch)
+            loss = (
+                torch_losses.observed_loss(objective, is_mapped=True)
+                if is_observed
+                else objective()
+            )
             loss = weighted(loss, sample_count(batch))
-            values.append(loss.value.to(self._model._float))
+            values.append(loss.value.to(model._float))
             weights.append(torch.as_tensor(loss.weight, device=loss.value.device).detach())
-        buffers = (tensors[f"module.{name}"] for name in state)
         if len(batches) == 1:
-            return values[0], weights[0] > 0, *buffers
-        shares = torch.stack(weights).to(self._model._float)
-        return (torch.stack(values) * shares / shares.sum()).sum(), (shares > 0).all(), *buffers
+            return values[0], weights[0] > 0
+        shares = torch.stack(weights).to(model._float)
+        return (torch.stack(values) * shares / shares.sum()).sum(), (shares > 0).all()
 
     def _taken_gradients(self, params: Tensors) -> Tensors:
         """Return the gradients of a backward pass, and note which parameters it has used."""
@@ -224,20 +257,6 @@ class TorchWaves:
         if used:  # A batch without weight has no backward pass.
             self._model._note_usage(used, params.keys() - used)
         return {name: dense_gradient(tensor) for name, tensor in params.items()}
-
-
-class _Objective(torch.nn.Module):
-    """A loss as a module, in which ``functional_call`` can replace the tensors."""
-
-    def __init__(self, module: torch.nn.Module, loss: Callable[[PyTree], Any]) -> None:
-        super().__init__()
-        self.module = module
-        self.loss = loss
-
-    def forward(self, batch: PyTree, is_observed: bool) -> Any:
-        if not is_observed:
-            return self.loss(batch)
-        return torch_losses.observed_loss(lambda: self.loss(batch), is_mapped=True)
 
 
 def _agree(actual: PyTree, expected: PyTree, device: torch.device) -> bool:
