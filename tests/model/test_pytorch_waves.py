@@ -204,7 +204,8 @@ def test_ignored_labels_and_smaller_batches(kind, accumulate):
 def test_one_row_without_labels_among_others():
     inputs, labels = (array.reshape(N, -1, *array.shape[1:]) for array in samples())
     labels[3] = -100
-    assert rows_by_loop(problem_of(data=list(zip(inputs, labels, strict=True))), dc.DPSGD(SGD))
+    problem = problem_of(data=list(zip(inputs, labels, strict=True)))
+    assert_agree(*(trained(problem, dc.DPSGD(SGD), name) for name in ("batched", "sequential")))
 
 
 def test_a_loss_that_can_be_mapped_only_while_it_is_watched():
