@@ -30,11 +30,16 @@ _DOUBTFUL_COMMENT = {"samples": r"\s*#", "measurements": r"\s*#[^\s#]", "numbers
 """The comments that could be rows. For example, "#1,b" may name a node, but holds no numbers."""
 _SAMPLED_ROWS = 200
 _MISSING = frozenset(["", "-", "?", "na", "n/a", "#n/a", "nan", "null", "none"])
-_TOTALS = re.compile(r"((grand )?totals?|sum|mean|average)( \(.*\))?:?", re.IGNORECASE)
+TOTALS = re.compile(r"((grand )?totals?|sum|mean|average)( \(.*\))?:?", re.IGNORECASE)
 _SPREADSHEET_ERROR = re.compile(r"#(N/A|DIV/0!|VALUE!|REF!|NUM!|NAME\?)")
 _DECIMAL_COMMA = re.compile(r"[-+]?\d+,\d+([eE][-+]?\d+)?")
 _DECIMAL_POINT = re.compile(r"[-+]?\d*\.\d+([eE][-+]?\d+)?")
 _GROUPING_COMMA = re.compile(r"[-+]?[1-9]\d{0,2},\d{3}")
+_JOINED_NAME = re.compile(
+    "(avg|mean|median|min|max|oneway)?(rtt|ping|latency|delay|bandwidth|bw|throughput|capacity)"
+    "(avg|mean|median|min|max|std)?([mun]s|m?sec|[kmg]?bps)",
+    re.IGNORECASE,
+)
 _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
 
 
@@ -47,6 +52,7 @@ def read_rows(
     fewest_columns: int = 1,
     names_in: Collection[str] = (),
     most_lines: int | None = None,
+    titles: list[str] | None = None,
 ) -> Iterator[Row]:
     """Yield the header, if there is one, and the other rows of a CSV file.
 
@@ -61,6 +67,7 @@ def read_rows(
         fewest_columns: The number of columns that are kept even if they are empty.
         names_in: The headers in lower case of columns in which "0,1" is a name, not a number.
         most_lines: The number of lines after which the rest of the file is ignored.
+        titles: A list to which the titles and comments above the table are added.
 
     Raises:
         InvalidInput: The file is empty, has a row of units or of totals, or is no valid table.
@@ -84,6 +91,8 @@ def read_rows(
         advice = "The file is empty or has only comments."
         raise InvalidInput(key, str(file), "a CSV file with at least one row", advice)
     first_rows[:0] = _commented_header(lines, delimiter, first_rows[0], content, file, key)
+    if titles is not None:
+        titles += lines[: first_rows[0][0] - 1]
     sample = [cells for _, cells in first_rows]
     # Spreadsheets use semicolons where the comma is the decimal mark.
     has_grouping_points = delimiter == ";" and _decimal_marks(sample, _THOUSANDS) == {","}
@@ -301,7 +310,7 @@ def _reject_units(rows: Sequence[Row], file: str | os.PathLike, key: str) -> Non
 def _are_totals(cells: Cells, earlier_lines: Sequence[str], delimiter: str) -> bool:
     """Return whether the only text of a row is a word such as "Total", which no other row has."""
     texts = [cell for cell in cells if _is_text(cell)]
-    if len(texts) != 1 or texts[0] != next(filter(None, cells)) or not _TOTALS.fullmatch(texts[0]):
+    if len(texts) != 1 or texts[0] != next(filter(None, cells)) or not TOTALS.fullmatch(texts[0]):
         return False
     similar = (line for line in earlier_lines if texts[0] in line)
     return bool(earlier_lines) and not any(texts[0] in _split(line, delimiter) for line in similar)
@@ -351,17 +360,14 @@ def is_csv(path: str | os.PathLike) -> bool:
 
 def header_words(header: str) -> set[str]:
     """Return the words of a column's header in lower case, also if it is written in camel case."""
-    spaced = re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", header)
+    spaced = re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", with_underscores(header))
     return set(re.findall(r"[^\W_]+", spaced.lower()))
 
 
-def matching_columns(header: Cells, words: set[str], fillers: Collection[str] = ()) -> list[int]:
-    """Return the columns whose header has one of the ``words``.
-
-    If some headers have only these words and ``fillers``, the other columns are not returned.
-    """
-    matches = [k for k, name in enumerate(header) if header_words(name) & words]
-    return [k for k in matches if header_words(header[k]) <= {*words, *fillers}] or matches
+def with_underscores(name: str) -> str:
+    """Restore the underscores that igraph drops from a name such as ``avg_rtt_ms``."""
+    match = _JOINED_NAME.fullmatch(name)
+    return "_".join(filter(None, match.groups())) if match else name
 
 
 def require_distinct_names(row: Row, file: str | os.PathLike, key: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ _TIMES = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 _CLEAR_DAYS = ("%Y/%m/%d", "%d/%b/%Y", "%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y")
 _DAY_FIRST = ("%d/%m/%Y", "%d/%m/%y")
 _MONTH_FIRST = ("%m/%d/%Y", "%m/%d/%y")
+_YEAR_FIRST = ("%y/%m/%d",)
 
 
 def seconds_since_first(
@@ -25,17 +27,17 @@ def seconds_since_first(
     are written, so a change to daylight saving time is not noticed.
     """
     cells = sorted((cell for cell in lines if number_in(cell) is None), key=lines.__getitem__)
-    day_first, month_first = _parsed(cells, _DAY_FIRST), _parsed(cells, _MONTH_FIRST)
-    # A day above 12 settles the order for the whole file.
-    dates = max(day_first, month_first, key=len)
-    if len(day_first) == len(month_first):
-        for cell in dates:
-            if day_first[cell] != month_first.get(cell):
-                predicate = (
-                    f"has the date {cell!r}, whose day and month could be swapped. Write the dates "
-                    "with the year first, as in 2026-03-01 10:15."
-                )
-                raise line_error(file, key, lines[cell], predicate)
+    readings = [_parsed(cells, days) for days in (_DAY_FIRST, _MONTH_FIRST, _YEAR_FIRST)]
+    # A number above 12 or above 31 may settle the order for the whole file.
+    dates = max(readings, key=len)
+    for other, cell in itertools.product(readings, dates):
+        if len(other) == len(dates) and other.get(cell) != dates[cell]:
+            parts = "day and year" if other is readings[-1] else "day and month"
+            predicate = (
+                f"has the date {cell!r}, whose {parts} could be swapped. Write the dates with the "
+                "whole year first, as in 2026-03-01 10:15."
+            )
+            raise line_error(file, key, lines[cell], predicate)
     with_zone = [cell for cell, date in dates.items() if date.tzinfo]
     if 0 < len(with_zone) < len(dates):
         predicate = "has a time zone, but other dates have none. Give all dates one, or none."
@@ -50,10 +52,7 @@ def _parsed(cells: list[str], days: tuple[str, ...]) -> dict[str, datetime]:
     for cell in cells:
         with contextlib.suppress(ValueError):
             dates[cell] = datetime.fromisoformat(re.sub(r" ?UTC$", "Z", cell))
-    # In 24-03-01, even the year could be at either end.
-    others = [
-        cell for cell in cells if cell not in dates and not re.match(r"(\d\d-){2}\d\d\b", cell)
-    ]
+    others = [cell for cell in cells if cell not in dates]
     for day in (*days, *_CLEAR_DAYS):
         if others and _with_day(others[0], day):
             return dates | {cell: date for cell in others if (date := _with_day(cell, day))}

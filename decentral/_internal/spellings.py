@@ -11,7 +11,7 @@ _FEWEST_LETTERS = 4
 
 def spelling_key(name: str) -> str:
     """Return a text that all spellings of a name share."""
-    name = unicodedata.normalize("NFC", name)
+    name = unicodedata.normalize("NFC", name).removesuffix(".")
     return name.casefold() if sum(map(str.isalpha, name)) >= _FEWEST_LETTERS else name
 
 

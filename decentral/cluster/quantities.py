@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from decentral._internal.csv_files import header_words
+from decentral._internal.csv_files import header_words, with_underscores
 from decentral.errors import InvalidInput
 
 FIBER_KM_PER_S = 200_000.0
@@ -30,8 +30,8 @@ NUMBER_WITH_UNIT = re.compile(r"\s*(?P<number>\d*\.?\d+([eE][-+]?\d+)?)\s*(?P<un
 _SPELLINGS = {
     "^[µμ]": "u",
     "^K(?!i)": "k",
-    "(bits?|b)(/s|ps)?$": "b/s",
-    "([bB]ytes?|B)(/s|ps)?$": "B/s",
+    "(bits?|b)(/s|/sec|ps)?$": "b/s",
+    "([bB]ytes?|B)(/s|/sec|ps)?$": "B/s",
 }
 """The patterns of other ways to write a unit, each with our spelling."""
 _TIME_WORDS = {
@@ -61,6 +61,7 @@ def time_units_in(name: str, units: Collection[str] = LATENCY_UNITS) -> set[str]
 
 def bandwidth_units_in(name: str) -> set[str]:
     """Return the units that a name may state. They are two if it could mean bits or bytes."""
+    name = with_underscores(name)
     match = RATE_IN_NAME.search(name)
     if match is None:
         return set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 import re
 import sys
@@ -11,11 +12,32 @@ from functools import cached_property
 import numpy as np
 
 from decentral._internal.csv_files import is_missing, number_in
+from decentral._internal.labeled import as_workers
 from decentral._internal.spellings import one_spelling
 
 _FORMATTED_NUMBER = re.compile(r"[-+−–(]?[$€£]?\s?\d[\d.,'’\s]*[%€$£)-]?")
 """Matches text such as 1,234 or 12 %, which must not be mistaken for a category."""
 _NO_LABEL = ("", "?", "nan", "na", "n/a", "#n/a", "null")
+
+
+class Lines(list[int]):
+    """The line of each row of one or more files, whose rows begin at the indices ``starts``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.starts: list[int] = []
+        self._paths: list[str] = []
+
+    def begin(self, path: str) -> None:
+        """Note that the next rows are those of another file."""
+        self.starts.append(len(self))
+        self._paths.append(path)
+
+    def place_of(self, row: int) -> str:
+        """Return a phrase such as "row 3 (line 4 of the file)"."""
+        k = bisect.bisect_right(self.starts, row) - 1
+        name = self._paths[k] if k else "the file"
+        return f"row {row - self.starts[k] + 1} (line {self[row]} of {name})"
 
 
 class Column:
@@ -70,7 +92,7 @@ class Column:
         """The number of categories, or 0 for a column of numbers."""
         return len(self._categories[0]) if self.has_categories else 0
 
-    def features(self, lines: Sequence[int], *, drops_first: bool) -> np.ndarray:
+    def features(self, lines: Lines, *, drops_first: bool) -> np.ndarray:
         """Return the numbers or an indicator for each category, shape ``(samples, features)``."""
         if self.has_categories:
             names, codes = self._categories
@@ -80,7 +102,7 @@ class Column:
         )
         return self._numbers(self.values, lines, advice)[:, None]
 
-    def labels(self, lines: Sequence[int], *, are_numbers: bool) -> np.ndarray:
+    def labels(self, lines: Lines, *, are_numbers: bool) -> np.ndarray:
         """Return the numbers, or the text of the classes, shape ``(samples,)``."""
         value_of = {cell: _value(cell) for cell in dict.fromkeys(self.values)}
         for cell in value_of:
@@ -98,7 +120,17 @@ class Column:
         }
         return np.array(self._with_one_spelling([text_of[cell] for cell in self.values]), object)
 
-    def _numbers(self, values: np.ndarray, lines: Sequence[int], advice: str) -> np.ndarray:
+    def owners(self, lines: Lines) -> np.ndarray:
+        """Return the index of each row's worker, by their numbers or else by their first rows."""
+        spellings = one_spelling(self.values)
+        for cell in filter(is_missing, spellings):
+            row = self.values.tolist().index(cell)
+            raise ValueError(f"{self._cell_name(row, lines)} names no worker. Remove the row.")
+        names = as_workers(list(dict.fromkeys(spellings.values())))
+        index_of = {name: k for k, name in enumerate(names)}
+        return np.array([index_of[spellings[cell]] for cell in self.values])
+
+    def _numbers(self, values: np.ndarray, lines: Lines, advice: str) -> np.ndarray:
         if values.dtype == object:
             is_invalid = np.array([isinstance(x, str) or math.isinf(x) for x in values])
         else:
@@ -116,15 +148,16 @@ class Column:
     def _with_one_spelling(self, cells: list[str]) -> list[str]:
         spellings = one_spelling(cells)
         for name, first in spellings.items():
-            if name != first and not (_has_ordinary_case(name) and _has_ordinary_case(first)):
+            is_same = name.removesuffix(".") == first.removesuffix(".")
+            if not is_same and not (_has_ordinary_case(name) and _has_ordinary_case(first)):
                 raise ValueError(
                     f"The column {self.name!r} has both {first!r} and {name!r}. Use one spelling, "
                     "or names that differ in more than their case."
                 )
         return [spellings[cell] for cell in cells]
 
-    def _cell_name(self, row: int, lines: Sequence[int]) -> str:
-        return f"The column {self.name!r} in row {row + 1} (line {lines[row]} of the file)"
+    def _cell_name(self, row: int, lines: Lines) -> str:
+        return f"The column {self.name!r} in {lines.place_of(row)}"
 
 
 def _value(cell: str) -> float | str:

@@ -199,7 +199,7 @@ def test_recorded_files(tmp_path, form):
         np.savez(path, seconds=log)
     else:
         np.savetxt(
-            path, log, delimiter=",", header="first,second" if form == "header" else "", comments=""
+            path, log, delimiter=",", header="rank0,rank1" if form == "header" else "", comments=""
         )
     model = RecordedTimes(str(path))
     np.testing.assert_array_equal(model.draw(0, [0, 1], 0, 4, 2), [1.0, 3, 5, 1, 2, 4, 6, 2])
@@ -214,7 +214,7 @@ def test_recorded_files(tmp_path, form):
         ("1.0,2.0\n3.0,\n", raises_invalid("cluster.compute.path", "Line 2", "column 2")),
         ("1.0,2.0\n3.0\n", raises_invalid("cluster.compute.path", "log.csv")),
         ("", raises_invalid("cluster.compute.path", "empty")),
-        ("a,b\n", raises_invalid("cluster.compute.path", "(0, 2)")),
+        ("w0,w1\n", raises_invalid("cluster.compute.path", "(0, 2)")),
         ("0.0\n", raises_invalid("cluster.compute.path", got=0.0)),
     ],
 )

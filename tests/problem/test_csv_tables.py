@@ -10,7 +10,7 @@ import decentral
 from decentral.data.builtin import HeldOut
 from decentral.problem import csv, mlp
 from decentral.storage.formats import current_spec
-from tests.helpers.errors import raises_invalid, warns_with
+from tests.helpers.errors import raises_invalid
 
 ROWS = 40
 
@@ -75,8 +75,9 @@ def test_a_counter_with_another_name_gets_a_warning(tmp_path):
     (tmp_path / "t.csv").write_text(
         "Zeile,label\n" + "".join(f"{k},{k % 2}\n" for k in range(ROWS))
     )
-    with warns_with(UserWarning, "'Zeile'", "problem.exclude"):
+    with raises_invalid("problem.exclude", "'Zeile'"):
         csv(1, path=str(tmp_path / "t.csv"))
+    assert csv(1, path=str(tmp_path / "t.csv"), exclude=[]).n_workers == 1
 
 
 def test_categories_and_gaps_give_the_features_of_the_table_that_is_prepared_by_hand(tmp_path):

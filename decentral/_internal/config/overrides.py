@@ -90,7 +90,7 @@ def _expand_short_forms(tables: dict) -> None:
 
 def table_of_name(value: object) -> object:
     """Return the table of a kind or of a CSV file of samples, and any other value unchanged."""
-    if isinstance(value, dict) and str(value.get("path")).endswith(".csv"):
+    if isinstance(value, dict) and str(value.get("path")).endswith((".csv", ".csv']")):
         return {"kind": "csv"} | value
     if not isinstance(value, str):
         return value
@@ -125,16 +125,18 @@ def _find_network_files(tables: dict[str, Any], folder: Path) -> None:
         (tables.get("cluster"), "file"),
         (tables.get("topology"), "name"),
         (tables.get("problem"), "path"),
+        (tables.get("problem"), "test"),
     ]
+
+    def found(name: Any) -> Any:
+        if isinstance(name, list):
+            return list(map(found, name))
+        is_file = isinstance(name, str) and name.endswith(NETWORK_SUFFIXES)
+        return str(folder / name) if is_file and os.path.isfile(folder / name) else name
+
     for table, key in places:
-        name = table.get(key) if isinstance(table, dict) else None
-        if (
-            table
-            and isinstance(name, str)
-            and name.endswith(NETWORK_SUFFIXES)
-            and os.path.isfile(folder / name)
-        ):
-            table[key] = str(folder / name)
+        if isinstance(table, dict) and key in table:
+            table[key] = found(table[key])
 
 
 def changed(

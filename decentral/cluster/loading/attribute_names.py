@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from numbers import Real
 from typing import Any
 
-from decentral._internal.csv_files import header_words
+from decentral._internal.csv_files import header_words, with_underscores
 from decentral.cluster.quantities import (
     NUMBER_WITH_UNIT,
     RATE_IN_NAME,
@@ -62,7 +62,8 @@ def announced(
             words = {word for word in header_words(key) if UNIT_OF_WORD.get(word) not in units}
         else:
             units = bandwidth_units_in(key)
-            words = header_words(RATE_IN_NAME.sub(" ", key)) or {"bandwidth" if units else key}
+            words = header_words(RATE_IN_NAME.sub(" ", with_underscores(key)))
+            words = words or {"bandwidth" if units else key}
         own_words = _CERTAIN_WORDS[quantity] | (_WORDS_WITH_UNIT[quantity] if units else set())
         is_exact = words <= own_words | _QUALIFIERS
         is_clear = len(units) == 1 and (units == {"km"} or words & _CERTAIN_WORDS[quantity])

@@ -8,6 +8,7 @@ dotted keys that the user wrote, as opposed to those of a built-in cluster.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import inspect
 import math
@@ -27,10 +28,13 @@ from decentral._internal.config.overrides import (
     read_tables,
     with_measured_cluster,
 )
+from decentral._internal.csv_files import is_csv, is_header, read_header
 from decentral._internal.labeled import is_labeled
 from decentral._internal.omitted import omitted
+from decentral._internal.spellings import one_spelling
 from decentral._internal.values import is_path
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
+from decentral.cluster.columns import collected_notes
 from decentral.cluster.compute import (
     ComputeModel,
     DeviceTime,
@@ -285,7 +289,7 @@ def _spec(
     user_keys = tuple(dict.fromkeys([*settings.user_keys, *sorted(node_keys)]))
     # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key
     # with "cluster.".
-    with collected_warnings() as caught:
+    with collected_warnings() as caught, collected_notes() as notes:
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
     # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
@@ -311,6 +315,7 @@ def _spec(
         tables["server_site"] = server[0] if server else 0
     links = attempt(lambda: _links(link_table, default_site, placement, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
+    tables = _with_columns_of_sites(tables, [site_names[k] for k in placement] or site_names)
     compute = attempt(lambda: _compute(tables, derives_times), problems)
     base_cluster = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
@@ -334,6 +339,7 @@ def _spec(
         faults=faults,
         prices=prices,
         warnings=tuple(warning_messages),
+        notes=(*notes, *getattr(compute, "notes", ())),
     )
     return ClusterSpec(
         base_cluster,
@@ -352,6 +358,18 @@ def _spec(
         **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
         **subtable(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
     )
+
+
+def _with_columns_of_sites(tables: Table, sites: Sequence[str]) -> Table:
+    """Give each worker the column of its site, if a log of compute times has one for every site."""
+    compute = tables.get("compute")
+    if not isinstance(compute, dict) or "column" in compute or not is_csv(compute.get("path", "")):
+        return tables
+    with contextlib.suppress(InvalidInput):  # The log's own reader reports a fault.
+        spellings = one_spelling(sites, header := read_header(compute["path"], ""))
+        if sites and set(spellings.values()) <= set(header) and is_header(header):
+            return tables | {"compute": compute | {"column": list(map(spellings.get, sites))}}
+    return tables
 
 
 def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> GraphSpec:

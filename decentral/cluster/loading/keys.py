@@ -89,6 +89,7 @@ _TABLES: dict[str, dict[str, Any]] = {
     "latency_s": _CSV_KEYS | {"round_trip": bool},
     "bandwidth_bytes_per_s": _CSV_KEYS,
     "trace": {"file": str, "unit": str, "machines": Count, "start": NotNegative}
+    | {"columns": dict[str, str]}
     | dict.fromkeys(("end", "time_scale"), Positive),
 }
 

@@ -28,9 +28,11 @@ def mlp(
     n: int,
     *,
     data: str = "digits",
-    path: str | None = None,
+    path: str | list[str] | tuple[str, ...] | None = None,
     label: str | None = None,
     exclude: Sequence[str] | None = None,
+    worker: str | None = None,
+    test: str | None = None,
     scaling: PixelScaling | None = None,
     validation_fraction: float | None = None,
     test_fraction: float | None = None,
@@ -72,9 +74,12 @@ def mlp(
         data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``,
             ``"teacher"``, ``"csv"``, ``"libsvm"``, or one of the image files of
             ``image_classifier``, such as ``"fashion_mnist"``.
-        path: The file of ``"csv"`` or ``"libsvm"``, or the folder of image files.
+        path: The file of ``"csv"`` or ``"libsvm"``, the CSV file of each worker, or the folder
+            of image files.
         label: The column of a CSV table to predict, as in :func:`csv`.
         exclude: The columns of a CSV table to leave out.
+        worker: The column of a CSV table that names each sample's worker.
+        test: A CSV file with the test set.
         scaling: The scaling of pixels. ``"standard"`` (the default) standardizes them, and
             ``"range"`` maps them to [0, 1].
         hidden: The width of each hidden layer.
@@ -139,11 +144,13 @@ def mlp(
         path=path,
         label=label,
         exclude=exclude,
+        worker=worker,
+        test=test,
         scaling=scaling,
         validation_fraction=validation_fraction,
         test_fraction=test_fraction,
         seed=seed,
-    )
+    ).divided_as(partition, alpha)
     linear = Linear(initialization, precision, parametrization, mup_bias=1.0)
     network = MLP(
         math.prod(dataset.shape), hidden, dataset.classes, linear, activation, blocks, reversible

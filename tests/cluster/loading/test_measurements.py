@@ -85,7 +85,7 @@ def test_bits_and_bytes(write, unit, expected):
         ("src,dst,rtt\na,b,1\nb,c\n", "links.latency_s"),
         ("a,b,c,site\n0,1,2,a\n1,0,3,b\n2,3,0,c\n", "links.latency_s"),
         ("src;dst;rtt\na;b;1,5\nb;c;1.200\n", "links.latency_s"),
-        ("src,dst,rtt\na,b,1 ms\nb,c,2 ms\n", "links.latency_s"),
+        ("src,dst,rtt\na,b,1 ms\nb,c,2\n", "links.latency_s"),
         ("src,dst,min,max\na,b,1,2\n", "links.latency_s.column"),
     ],
 )
@@ -188,8 +188,9 @@ def test_an_even_number_of_measurements_has_the_mean_of_the_middle_two(write):
 def test_the_rows_and_columns_of_a_matrix_may_list_different_sites(tmp_path, rows):
     file = tmp_path / "rtt.csv"
     file.write_text("Source,A,B,C\n" + rows)
-    with warnings.catch_warnings(action="ignore"):
+    with warnings.catch_warnings(record=True, action="always") as caught:
         sites, latency_s = read_latencies(file, "ms", True)
+    assert mentions([str(each.message) for each in caught], "'D'", "only one axis")
     assert latency_s[sites.index("C"), sites.index("D")] == pytest.approx(0.035)
 
 
@@ -202,5 +203,6 @@ def test_a_latency_of_zero_is_missing_and_makes_no_shortcut(tmp_path):
     with (
         pytest.warns(UserWarning, match="read as not measured"),
         pytest.warns(UserWarning, match="left out: Z"),
+        pytest.warns(UserWarning, match="only one axis"),
     ):
         assert read_latencies(file, "ms", False).sites == ("A", "B")

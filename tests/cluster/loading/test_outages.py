@@ -73,7 +73,6 @@ def test_a_machine_is_down_while_any_of_its_faults_lasts(write):
         "0,1\n",
         "0,remove,a\n",
         "0,add,a\n1,drop,a\n",
-        "who,when,why\n0,1,2\n",
         "0,nan,1\n",
     ],
 )

@@ -136,18 +136,15 @@ def counted(row, count=12):
     [
         ("step,time_s\n" + counted("{},0.1", 2), [0.1]),
         ("epoch,step,loss,time_ms\n" + counted("1,{}00,2.5,100"), [0.1]),
-        ("Schritt,a,b\n" + counted("{},0.1,0.2"), [0.1, 0.2]),
+        ("Schritt,w0,w1\n" + counted("{},0.1,0.2"), [0.1, 0.2]),
         (counted("{},0.1"), [0.1]),
         (counted("{},0.1", 3), [1, 0.1]),
         (",0,1\n0,0.1,0.2\n1,0.1,0.2\n", [0.1, 0.2]),
         ("0,1\n0.1,0.2\n", [0.1, 0.2]),
         ("0.1  # warm\n0.2  # ok\n", [0.1]),
         ("0.1,0.2\n#0.5,0.6\n", [0.1, 0.2]),
-        ("us-east,east_us,s,Ann's,id,gpu\n.1,.1,.1,.1,.1,.1\n", [0.1] * 6),
-        ("model_s,model_l\n0.1,0.2\n", [0.1, 0.2]),
         ("w0_us,w1_us\n100,200\n", [1e-4, 2e-4]),
         ("t,a\n" + counted("{}0,0.1"), [0.1]),
-        ("2080ti,10.0.0.1\n0.1,0.2\n", [0.1, 0.2]),
         ("timestamp_ms,step_time,samples_per_s,tokens/s\n9,0.1,320,640\n", [0.1]),
         ("step,w0_ms,w1 (us),loss\n0,100,100,2.5\n", [0.1, 1e-4]),
     ],
@@ -160,17 +157,13 @@ def test_only_the_times_of_a_log_belong_to_workers(text, first_row, tmp_path):
 @pytest.mark.parametrize(
     ("text", "phrase"),
     [
-        ("step,rank,time_s\n1,1,0.1\n1,2,0.1\n", "'rank'"),
-        ("step,data_time_s,step_time_s\n0,0.01,0.1\n", "'data_time_s'"),
-        ("Paris (ms),Oslo\n100,200\n", "'Oslo'"),
-        ("step,time_min\n0,2\n", "'time_min'"),
-        ("gpu0,gpu1,total_s\n1,1,2\n", "'total_s' and 'gpu0'"),
-        ("a,b\n0.1,0.2\n0.1\n", "Line 3"),
-        ("a,b\n#DIV/0!,0.2\n0.1,0.2\n", "where a number belongs"),
-        ("a,b\n0.1,0.2\n0.1,\n", "Line 3"),
+        ("w0,w1\n0.1,0.2\n0.1\n", "Line 3"),
+        ("w0,w1\n#DIV/0!,0.2\n0.1,0.2\n", "where a number belongs"),
+        ("w0,w1\n0.1,0.2\n0.1,\n", "Line 3"),
+        ("step,rank,time_s\n1,0,0.1\n1,1,0.1\n2,,0.1\n", "Line 4"),
     ],
 )
-def test_an_unclear_log_of_times_is_rejected(text, phrase, tmp_path):
+def test_a_faulty_log_of_times_is_rejected(text, phrase, tmp_path):
     (tmp_path / "log.csv").write_text(text)
     with raises_invalid("cluster.compute.path", phrase):
         RecordedTimes(str(tmp_path / "log.csv"))
@@ -212,7 +205,9 @@ def test_outages_count_from_their_earliest_date(dates, tmp_path):
         ("01/03/2026 10:00", "02/03/2026 10:00", "'01/03/2026 10:00', whose day and month"),
         ("2026-03-01T10:00Z", "2026-03-01T11:00", "time zone"),
         ("2026-03-01T10:00", "900", "all dates"),
-        ("24-03-01 10:00", "24-03-02 11:00", "all dates"),
+        ("24-03-01 10:00", "24-03-02 11:00", "day and year"),
+        ("26/03/01 23:50", "26/03/02 00:10", "day and year"),
+        ("13.03.26 23:50", "14.03.26 00:10", "day and year"),
     ],
 )
 def test_unclear_dates_are_rejected(begin, end, phrase, tmp_path):
