@@ -21,8 +21,12 @@ from decentral.errors import Conflict, check_choice
 AVERAGE_WORDS = {"avg", "average", "mean", "median", "p50"}
 SECOND_WORDS = {"in", *(word for word, unit in UNIT_OF_WORD.items() if unit in LATENCY_UNITS)}
 """The words that state a unit of at most a second."""
-_UNCLEAR_IN_PROSE = r"\d[\d.,]*\s*[^\W\d]\S*|(?<![(\[])(?<!in )\b(s|us)\b|\b(US|MS|S)\b"
-"""Matches what is no unit in a title, such as "every 10 ms" and "US regions"."""
+EARLIEST_UNIX_S = 1e9
+"""The time from which a number is taken to count from 1970. It lies in the year 2001."""
+_UNIT_PHRASE = re.compile(
+    r"(?:[(\[]|\b[Ii]n |\b[Uu]nits?\W+|(?<=[^\W\d])[ _](?=(?:ms|\w+bps|\w+/s)\W*$))"
+    r"(?!US\b)([^\W\d][\w/]*(?: per \w+)?)(?![-=\w/]|\W*\d)"
+)
 
 _notes: ContextVar[list[str] | None] = ContextVar("notes", default=None)
 
@@ -46,22 +50,24 @@ def chosen_column(
     Raises:
         InvalidInput: There is no such column. The message asks for the setting ``key``.
     """
-    if name is not None:
+    if name is not None and any(header):
         check_choice(key, name, header)
         candidates = clear = [k for k, own in enumerate(header) if own == name]
     for columns in (candidates, clear):
-        if len(columns) == 1:
+        if len(columns) == 1 and any(header):
             return columns[0]
     names = sorted([header[k] for k in candidates] or header)
+    if not any(names):
+        raise Conflict(key, f"{file} has no header. Add one, or remove this key.")
     if len(set(names)) == 1 < len(names):
         raise Conflict(key, f"Several columns of {file} have the name {names[0]!r}. Rename them.")
     message = f"It is not clear which column of {file} holds the {role}."
     raise Conflict(key, f"{message} Set this key to one of: {', '.join(names)}.")
 
 
-def as_header(title: str) -> str:
-    """Return a title without the words that would be mistaken for its values' unit."""
-    return re.sub(_UNCLEAR_IN_PROSE, " ", title)
+def unit_phrase(title: str) -> str:
+    """Return what may be a title's unit, as in "(ms)" or "in Mb/s", but not in "every 10 ms"."""
+    return " ".join(_UNIT_PHRASE.findall(title))
 
 
 def agreed(

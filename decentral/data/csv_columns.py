@@ -123,8 +123,8 @@ class Column:
     def owners(self, lines: Lines) -> np.ndarray:
         """Return the index of each row's worker, by their numbers or else by their first rows."""
         spellings = one_spelling(self.values)
-        for cell in filter(is_missing, spellings):
-            row = self.values.tolist().index(cell)
+        if "" in spellings:
+            row = self.values.tolist().index("")
             raise ValueError(f"{self._cell_name(row, lines)} names no worker. Remove the row.")
         names = as_workers(list(dict.fromkeys(spellings.values())))
         index_of = {name: k for k, name in enumerate(names)}

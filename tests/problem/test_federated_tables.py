@@ -62,6 +62,18 @@ def test_a_partition_divides_the_samples_anew(files):
         csv(2, path=files)
 
 
+def test_row_numbers_that_start_again_for_each_worker_are_found(files, tmp_path):
+    rows = [f"{name},{row}" for name in "ac" for row in rows_of(name, SIZES[name])]
+    (tmp_path / "all.csv").write_text("\n".join(["client,id,size,soil,label", *rows]))
+    assert "row numbers: 'id'" in csv(2, path="all.csv", worker="client").notes[0]
+
+
+def test_a_test_file_with_other_classes_is_refused(files, tmp_path):
+    (tmp_path / "test.csv").write_text("id,size,soil,label\n0,1.5,sand,0\n")
+    with raises_invalid("problem.test", "'0'"):
+        csv(3, path=files, test="test.csv")
+
+
 def test_a_fault_names_its_file(files, tmp_path):
     (tmp_path / "b.csv").write_text("id,size,soil,label\n0,1.5,sand,no\n1,big,sand,no\n")
     with raises_invalid("problem.path", "row 2 (line 3 of b.csv)"):

@@ -28,10 +28,8 @@ from decentral._internal.config.overrides import (
     read_tables,
     with_measured_cluster,
 )
-from decentral._internal.csv_files import is_csv, is_header, read_header
 from decentral._internal.labeled import is_labeled
 from decentral._internal.omitted import omitted
-from decentral._internal.spellings import one_spelling
 from decentral._internal.values import is_path
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.columns import collected_notes
@@ -315,8 +313,8 @@ def _spec(
         tables["server_site"] = server[0] if server else 0
     links = attempt(lambda: _links(link_table, default_site, placement, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
-    tables = _with_columns_of_sites(tables, [site_names[k] for k in placement] or site_names)
-    compute = attempt(lambda: _compute(tables, derives_times), problems)
+    sites_of_workers = [site_names[k] for k in placement] or site_names
+    compute = attempt(lambda: _compute_of_sites(tables, derives_times, sites_of_workers), problems)
     base_cluster = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
@@ -360,16 +358,13 @@ def _spec(
     )
 
 
-def _with_columns_of_sites(tables: Table, sites: Sequence[str]) -> Table:
-    """Give each worker the column of its site, if a log of compute times has one for every site."""
+def _compute_of_sites(tables: Table, derives_times: bool, sites: Sequence[str]) -> ComputeModel:
+    """Give each worker the times of its site, if a log of compute times names every site."""
     compute = tables.get("compute")
-    if not isinstance(compute, dict) or "column" in compute or not is_csv(compute.get("path", "")):
-        return tables
-    with contextlib.suppress(InvalidInput):  # The log's own reader reports a fault.
-        spellings = one_spelling(sites, header := read_header(compute["path"], ""))
-        if sites and set(spellings.values()) <= set(header) and is_header(header):
-            return tables | {"compute": compute | {"column": list(map(spellings.get, sites))}}
-    return tables
+    if isinstance(compute, dict) and "path" in compute and not all(map(str.isdecimal, sites)):
+        with contextlib.suppress(InvalidInput):  # Without the names, any real fault shows again.
+            return _compute(tables | {"compute": {"names": list(sites)} | compute}, derives_times)
+    return _compute(tables, derives_times)
 
 
 def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> GraphSpec:

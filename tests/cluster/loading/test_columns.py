@@ -44,12 +44,20 @@ def steps(header, row, count=12):
         (steps("Paris seconds per batch,Oslo seconds per batch", "1,4"), {}, [1, 4]),
         (steps("Paris (ms),Oslo (ms)", "100,400"), {}, [0.1, 0.4]),
         (steps("step,perplexity,rank0,rank1", "{k},80.5,0.1,0.4"), {}, [0.1, 0.4]),
-        (steps("w10,gpu0_memory,w2,gpu1_memory", "0.4,9,0.1,9"), {}, [0.1, 0.4]),
+        (steps("w10,gpu2_memory,w2,gpu10_memory", "0.4,9,0.1,9"), {}, [0.1, 0.4]),
         ("Step times (ms)\n\n" + steps("w0,w1", "100,400"), {}, [0.1, 0.4]),
         ("Logged every 10 ms in the US\n\n" + steps("w0,w1", "1,4"), {}, [1, 4]),
         (steps("fast,slow,loss", "1,4,{loss}"), {"column": ["slow", "fast"]}, [4, 1]),
         (steps("us-east,east_us,s", "1,2,3"), {"column": ["us-east", "east_us", "s"]}, [1, 2, 3]),
         (steps("step,took,loss", "{k},2,{loss}"), {"column": "took", "unit": "min"}, [120]),
+        (steps("step,paris_ms,New York_ms", "{k},100,400"), {}, [0.1, 0.4]),
+        (steps("node1_gpu0,node0_gpu1", "4,1"), {}, [1, 4]),
+        (steps("iteration,loss,elapsed time per iteration (ms)", "{k},{loss},500"), {}, [0.5]),
+        ("# in us-east-1, ns=prod, by Ms Smith\n" + steps("step,time", "{k},2"), {}, [2]),
+        ("# unit: us\n" + steps("step,time", "{k},2"), {}, [2e-6]),
+        ("step,rank,time_s\n" + steps("", "{k},0,1", 250) + steps("", "{k},1,4", 250), {}, [1, 4]),
+        ("step,worker,time_s\n0,w10,4\n0,w2,1\n", {}, [1, 4]),
+        ("step,time_s\n0,1\n1,2\n1,3\n", {"worker": ""}, [1]),
         ("100,400\n", {"unit": "ms"}, [0.1, 0.4]),
         ("round,client_id,time_s\n0,10,4\n0,2,1\n1,2,2\n", {}, [1, 4]),
         ("step,who,time_s\n0,Oslo,4\n0,Lyon,1\n1,oslo,5\n", {"worker": "who"}, [4, 1]),
@@ -69,6 +77,15 @@ def test_a_worker_with_fewer_rows_starts_again_sooner(write):
     [
         (steps("fast,slow", "1,4"), {}, "column", "fast, slow"),
         (steps("forward_ms,backward_ms", "1,4"), {}, "column", "backward_ms, forward_ms"),
+        (steps("step,w0,w1,w2 (slow)", "{k},1,1,4"), {}, "column", "w2 (slow)"),
+        (steps("rank0_ms,rank1_ms,straggler_ms", "1,1,4"), {}, "column", "straggler_ms"),
+        (steps("step,loss,it_s", "{k},{loss},2.0"), {}, "column", "it_s"),
+        (steps("step,loss,took", "{k},{loss},0:00:02"), {}, "column", "took"),
+        ("step,elapsed_s\n0,1\n1,1\n2,2\n3,2\n", {}, "column", "clock"),
+        ("step,time\n0,1760000000\n1,1760000001\n", {}, "column", "clock"),
+        ("step,rank,phase,time_s\n0,0,f,1\n0,0,b,2\n0,1,f,1\n0,1,b,2\n", {}, "worker", "rank"),
+        ("step,gpu,time_s\n0,97,1\n1,99,1\n2,97,1\n", {}, "worker", "gpu"),
+        ("w0,w1\n1,2\n", {"column": 3}, "column", "text"),
         (steps("time_p90,time_p99", "1,4"), {}, "column", "time_p90"),
         (steps("gpu0,gpu1,step_time", "1,1,2"), {}, "column", "step_time"),
         (steps("step,total_time_ms,loss", "{k},5,{loss}"), {}, "column", "total_time_ms"),
@@ -89,8 +106,11 @@ def test_an_unclear_log_is_refused_with_the_key_to_set(write, text, options, key
         RecordedTimes(write(text), **options)
 
 
-def test_columns_that_name_the_sites_are_matched_by_name(write):
-    compute = {"kind": "recorded", "path": write("lyon,loss,Oslo\n1,2.5,4\n")}
+@pytest.mark.parametrize(
+    "text", ["lyon,loss,Oslo\n1,2.5,4\n", "Lyon_s,oslo_s\n1,4\n", "site,time_s\nlyon,1\nOslo,4\n"]
+)
+def test_the_times_of_sites_are_matched_by_name(write, text):
+    compute = {"kind": "recorded", "path": write(text)}
     cluster = {"compute": compute, "sites": {"Oslo": {"workers": 2}, "Lyon": {}}}
     assert decentral.load_cluster(cluster).compute.log.tolist() == [[4, 4, 1]]
 
@@ -104,6 +124,8 @@ def test_columns_that_name_the_sites_are_matched_by_name(write):
         ("latency_s", "src,dst,mean_ms,rtt_std_ms\na,b,20,0.35\n", 0.02),
         ("latency_s", "src,dst,ping_count,avg_ms,time\na,b,5,20,1760000000\n", 0.02),
         ("latency_s", "src,dst,min,avg,max,mdev\na,b,0.01,0.02,0.03,0.001\n", 0.02),
+        ("latency_s", "src,dst,latency_ms,time_s\na,b,20,60\n", 0.02),
+        ("latency_s", "Latency in us-east\n\nsrc,dst,value\na,b,0.02\n", 0.02),
         ("latency_s", "a,b,20 ms\n", 0.02),
         ("latency_s", "Round-trip times in ms\n,a,b,c\na,0,40,1\nb,40,0,1\nc,1,1,0\n", 0.02),
         ("latency_s", "# in ms\n,a,b\na,0,20\nb,20,0\n", 0.02),
@@ -123,6 +145,7 @@ def test_the_values_of_measurements(write, key, text, value):
     ("text", "key", "phrase"),
     [
         ("src,dst,rtt_std_ms,total_time_ms\na,b,1,2\n", ".column", "rtt_std_ms, total_time_ms"),
+        ("src,dst,time_ms,icmp_rtt_ms\na,b,1,2\n", ".column", "icmp_rtt_ms"),
         (",a,b,Average\na,0,4,2\nb,4,0,2\n", "", "'Average'"),
         (",a,b,All\na,0,4,2\nb,4,0,2\nAll,2,2,2\n", "", "'All'"),
         ("Times in s\n\nsrc,dst,rtt\na,b,1\n", ".unit", "Times in s"),
@@ -143,6 +166,7 @@ def test_unclear_measurements_are_refused(write, text, key, phrase):
             {"start": 1760000010, "unit": "s"},
         ),
         ("worker,start_s,time_to_repair_s\n0,0,60\n1,30,120\n", {}),
+        ("worker,start_s,end_s,duration_min\n0,0,60,1m\n1,30,150,2\n", {}),
         ("worker,start_s,duration\n0,0,60\n1,30,120\n", {}),
         ("node,start,duration_min\n0,2026-03-01 10:00,1\n1,2026-03-01 10:00:30,2\n", {}),
         (
@@ -158,6 +182,10 @@ def test_the_times_of_outages(write, text, options):
 def test_unclear_outages_are_refused(write):
     with raises_invalid("faults.trace.columns.until", "time_to_detect_s", "columns.duration"):
         read_outages(write("worker,start_s,time_to_detect_s\n0,0,60\n"), 1)
+    with raises_invalid("faults.trace.columns.until"):
+        read_outages(write("worker,start_h,time_to_failure_h\n0,0,60\n"), 1)
+    with raises_invalid("faults.trace.unit"):
+        read_outages(write("node,start,duration_min\n0,1760000000,1\n"), 1)
     with raises_invalid("faults.trace.unit"):
         read_outages(write("node,start,duration\n0,2026-03-01 10:00,1\n"), 1)
 
