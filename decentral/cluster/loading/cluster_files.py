@@ -8,6 +8,7 @@ dotted keys that the user wrote, as opposed to those of a built-in cluster.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import inspect
 import math
@@ -31,6 +32,7 @@ from decentral._internal.labeled import is_labeled
 from decentral._internal.omitted import omitted
 from decentral._internal.values import is_path
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
+from decentral.cluster.columns import collected_notes
 from decentral.cluster.compute import (
     ComputeModel,
     DeviceTime,
@@ -285,7 +287,7 @@ def _spec(
     user_keys = tuple(dict.fromkeys([*settings.user_keys, *sorted(node_keys)]))
     # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key
     # with "cluster.".
-    with collected_warnings() as caught:
+    with collected_warnings() as caught, collected_notes() as notes:
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
     # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
@@ -311,7 +313,8 @@ def _spec(
         tables["server_site"] = server[0] if server else 0
     links = attempt(lambda: _links(link_table, default_site, placement, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
-    compute = attempt(lambda: _compute(tables, derives_times), problems)
+    sites_of_workers = [site_names[k] for k in placement] or site_names
+    compute = attempt(lambda: _compute_of_sites(tables, derives_times, sites_of_workers), problems)
     base_cluster = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
     job = attempt(lambda: _job(tables, problems), problems, in_cluster)
     if problems:
@@ -334,6 +337,7 @@ def _spec(
         faults=faults,
         prices=prices,
         warnings=tuple(warning_messages),
+        notes=(*notes, *getattr(compute, "notes", ())),
     )
     return ClusterSpec(
         base_cluster,
@@ -352,6 +356,15 @@ def _spec(
         **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
         **subtable(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
     )
+
+
+def _compute_of_sites(tables: Table, derives_times: bool, sites: Sequence[str]) -> ComputeModel:
+    """Give each worker the times of its site, if a log of compute times names every site."""
+    compute = tables.get("compute")
+    if isinstance(compute, dict) and "path" in compute and not all(map(str.isdecimal, sites)):
+        with contextlib.suppress(InvalidInput):  # Without the names, any real fault shows again.
+            return _compute(tables | {"compute": {"names": list(sites)} | compute}, derives_times)
+    return _compute(tables, derives_times)
 
 
 def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> GraphSpec:
