@@ -80,4 +80,4 @@ def test_files_that_need_an_optional_package_are_slow():
     for path in (ROOT / "tests").rglob("test_*.py"):
         source = path.read_text()
         if re.search(r"^(\w+ = )?pytest.importorskip", source, re.MULTILINE):
-            assert "pytestmark = pytest.mark.slow" in source, path
+            assert re.search(r"pytestmark = \[?pytest.mark.slow", source), path

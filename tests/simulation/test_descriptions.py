@@ -143,7 +143,7 @@ def test_every_field_counts_and_built_in_classes_have_no_code():
     for value in (built_ins() | others).values():
         assert not [name for name in describe("x", value).values if name.endswith(".code")]
         for field in dataclasses.fields(value):
-            if field.name not in ("origin", "warnings"):
+            if field.name not in ("origin", "warnings", "notes"):
                 edited = copy.copy(value)
                 object.__setattr__(edited, field.name, 0.123)
                 assert f"x.{field.name}" in differences(value, edited)

@@ -38,6 +38,7 @@ class Mapper:
         self._route: Literal["plain", "corrected", "none"] | None = None
 
     def expect_edits(self) -> None:
+        """Find out again how the next forward pass can be mapped, since its code may differ."""
         self._route = None
 
     def call(self, forward: Callable[[], T], seeds: Sequence[int], device: torch.device) -> T:
