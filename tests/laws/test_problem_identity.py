@@ -98,6 +98,7 @@ EDITS = {
 LANGUAGE = {"n": 2, "width": 8, "blocks": 1, "length": 4, "sequences": 32, "batch_size": 2}
 LANGUAGE_EDITS = {"data": None, "test_sequences": 4}
 TABLE_EDITS = {"path": "other.csv", "label": "other", "exclude": ["a"]}
+TABLE_EDITS |= {"worker": "other", "test": "other.csv"}
 ARRAYS = {"features": X.reshape(2, 12, 4)}
 ARRAY_EDITS = {"features": 2 * ARRAYS["features"], "labels": 1 - Y.reshape(2, 12)}
 SIGNS = 2 * Y.reshape(2, 12) - 1
