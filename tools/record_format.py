@@ -18,7 +18,7 @@ import json
 import shutil
 import tempfile
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -343,6 +343,29 @@ RECORDERS: dict[str, Callable[[str], Json]] = dict.fromkeys(SPECS, record_run) |
 }
 
 
+@contextlib.contextmanager
+def recorded_rounding() -> Iterator[None]:
+    """Give the recordings' quadratic problem the same bits on every processor.
+
+    Its eigenvectors come from LAPACK, whose rounding depends on the processor, and a problem that
+    differs in its last bit counts as another one. ``bases.npy`` has the eigenvectors with which
+    the folders were recorded. They replace only those that equal them up to rounding.
+    """
+    bases = np.load(STORED / "bases.npy")
+    native_qr = np.linalg.qr
+
+    def qr(matrix: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        basis, triangle = native_qr(matrix)
+        for stored in bases:
+            if stored.shape == basis.shape and np.allclose(stored, basis, rtol=0, atol=1e-12):
+                return stored, triangle
+        return basis, triangle
+
+    with mock.patch.object(np.linalg, "qr", qr):
+        yield
+
+
+@recorded_rounding()
 def record(destination: Path) -> None:
     """Write all recordings to a new folder, which appears only if all of them succeed.
 

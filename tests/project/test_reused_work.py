@@ -22,7 +22,7 @@ from decentral.storage import batches, faults, sweep_record
 from decentral.storage.formats import Fault
 from decentral.storage.manifest import Manifest
 from decentral.storage.methods import readable_methods
-from tools.record_format import STORED
+from tools.record_format import STORED, recorded_rounding
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -59,7 +59,7 @@ WITH_SPEC = [
 def _as_a_user(tmp_path, monkeypatch) -> Iterator[None]:
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "faults" / "samples.csv", tmp_path)
-    with jax.enable_x64(False):
+    with jax.enable_x64(False), recorded_rounding():
         yield
 
 

@@ -131,7 +131,8 @@ def _in_a_copy(request, tmp_path, monkeypatch) -> Iterator[None]:
                 shutil.copytree(path, tmp_path / path.name)
     monkeypatch.chdir(tmp_path)
     jax.config.update("jax_enable_x64", False)
-    yield
+    with recorded.recorded_rounding():
+        yield
     jax.config.update("jax_enable_x64", True)
 
 

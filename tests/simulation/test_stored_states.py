@@ -2,7 +2,6 @@
 
 import shutil
 from collections import namedtuple
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -21,8 +20,8 @@ from decentral.simulation import fingerprint, simulation
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.storage import checkpoint, folder, formats
+from tools.record_format import STORED, recorded_rounding
 
-STORED = Path(__file__).parents[1] / "data" / "stored"
 EXECUTORS = ["batched", "sequential"]
 
 
@@ -182,7 +181,7 @@ def test_fedbuff_of_format_0_resumes_with_the_weight_of_its_buffer(tmp_path):
     earlier, later = (checkpoint.read_checkpoint(STORED / f"format_{k}" / name) for k in (0, 1))
     run = shutil.copytree(STORED / "format_1" / "interrupted_fedbuff", tmp_path / "run")
     folder.write_arrays(run / "checkpoint/fedbuff.npz", {**earlier, "owner": later["owner"]})
-    with jax.enable_x64(False):
+    with jax.enable_x64(False), recorded_rounding():
         resumed = decentral.resume(run, plot=False).results["fedbuff"]
     expected = decentral.load(STORED / "format_1" / "fedbuff")["fedbuff"]
     np.testing.assert_allclose(resumed.model(), expected.model(), rtol=1e-4)
@@ -233,7 +232,7 @@ def test_a_numbered_final_state_continues_also_after_it_is_saved_again(
     (stored,) = decentral.load(shutil.copytree(STORED / name / "saved", tmp_path / "old")).values()
     stored.save(tmp_path / "new")
     (stored,) = decentral.load(tmp_path / "new").values()
-    with jax.enable_x64(False):
+    with jax.enable_x64(False), recorded_rounding():
         final = dict(stored.checkpoint())
         assert obstacle(final, gossip_with_a_new_setting) is None
         assert "their hyperparameters" in obstacle(final, decentral.Gossip(0.06))
