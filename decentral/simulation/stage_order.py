@@ -14,7 +14,7 @@ from decentral.cluster.loading.placement import has_fixed_order, reordered, with
 from decentral.errors import InvalidInput, collected_warnings
 from decentral.problem import Problem
 from decentral.protocol import Environment, Pipeline
-from decentral.protocol.pipelines.stage_links import order_along_network
+from decentral.protocol.pipelines.stage_links import orders_along_network
 from decentral.simulation.environment import environment_of
 from decentral.topology import DirectedTopology, Topology
 
@@ -74,20 +74,19 @@ def along_network(
 ) -> tuple[list[PipelineOption], Placement | None]:
     """Return the options whose stages follow the network and their sites, or ``given`` and None.
 
-    The order stays if the user has fixed it, or if the new one gains little or cannot run.
+    The order stays if the user has fixed it, or if each other one gains little or cannot run.
     """
     if has_fixed_order(given[0].cluster):
         return given, None
-    best = fastest(given)
-    order = order_along_network(best.environment)
-    if order is None:
-        return given, None
-    graph = best.graph
-    # The nodes of the user's graph stay at their sites, whereas a family of graphs joins ranks.
-    if isinstance(graph, Topology) and (graph.labels or graph.network is not None):
-        graph = with_workers_in_order(graph, order.workers)
-    if options := options_on(graph, reordered(best.cluster, order.workers)):
-        rival = fastest(options)
-        if rival.fits and SMALLEST_GAIN * rival.update_s < best.update_s:
-            return options, order.placement
-    return given, None
+    first = best = fastest(given)
+    chosen: tuple[list[PipelineOption], Placement | None] = given, None
+    for order in orders_along_network(first.environment):
+        graph = first.graph
+        # The nodes of the user's graph stay at their sites, whereas a family of graphs joins ranks.
+        if isinstance(graph, Topology) and (graph.labels or graph.network is not None):
+            graph = with_workers_in_order(graph, order.workers)
+        if options := options_on(graph, reordered(first.cluster, order.workers)):
+            rival = fastest(options)
+            if rival.fits and SMALLEST_GAIN * rival.update_s < best.update_s:
+                best, chosen = rival, (options, order.placement)
+    return chosen

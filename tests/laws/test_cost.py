@@ -330,7 +330,7 @@ def test_on_slow_links_a_pipeline_gets_the_best_micro_batches_and_its_whole_over
     assert chosen.overhead == pytest.approx(expected, abs=0.03)
 
 
-@pytest.mark.law(PIPELINES, count=3, kept=[("petra", 0), ("1f1b", 1)])
+@pytest.mark.law(PIPELINES, kept=[("petra", 0), ("1f1b", 1), ("gpipe", 177), ("gpipe", 178)])
 def test_the_order_of_the_sites_hardly_changes_the_price_of_a_pipeline(draw):
     sites = draw.choice("sites", [3, 4, 6, 8])
     tree = nx.random_labeled_tree(sites, seed=draw.seed)
@@ -347,7 +347,7 @@ def test_the_order_of_the_sites_hardly_changes_the_price_of_a_pipeline(draw):
 
     shuffled = np.random.default_rng(draw.seed).permutation(sites)
     slower, faster = sorted(map(tokens_per_s, (range(sites), shuffled)))
-    assert slower > 0.7 * faster
+    assert slower > 0.95 * faster
 
 
 @pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:4])

@@ -53,7 +53,7 @@ def link_table(environment: Environment, links: Messages, seed: int) -> LinkTabl
 
 
 class StageOrder(NamedTuple):
-    """An order of a cluster's workers in which the messages of pipelines take less time.
+    """An order of a cluster's workers in which the messages of pipelines may take less time.
 
     Attributes:
         workers: The present indices of the workers in their new order, shape ``(workers,)``.
@@ -69,31 +69,57 @@ def placement_setting(placement: Sequence[str | int]) -> str:
     return f"cluster.links.placement = {json.dumps(placement, ensure_ascii=False)}"
 
 
-def order_along_network(environment: Environment) -> StageOrder | None:
-    """Open a ring of the all-reduce into a chain, or return None if the given order is as good."""
+def orders_along_network(environment: Environment) -> list[StageOrder]:
+    """Open the rings of the all-reduce into the chains that may beat the given order.
+
+    The chain with the shortest messages suits few micro-batches, and the one whose slowest message
+    is shortest suits many. Their directions matter too, since only the last link of GPipe carries
+    activations and gradients at the same time. Chains with equal links count once.
+    """
     links = environment.cluster_or_default.links
     given = np.arange(environment.topology.n)
     if not spans_sites(links, given):
-        return None
+        return []
     source, target, size_bytes = np.transpose(batch_links(environment))
     # A named model has no sizes yet when its graph is checked.
     size_bytes = size_bytes if size_bytes.any() else 1e6
 
-    def messages_ns(order: np.ndarray) -> float:
+    def timed(order: np.ndarray) -> _Chain:
         ends = order[source.astype(int)], order[target.astype(int)]
         table = LinkTable.between(links, *ends, size_bytes, environment.seed)
-        sending_ns = finish_times_ns(table, np.arange(len(table)))
-        return float(sending_ns.sum(dtype=float) + table.latency_ns.sum(dtype=float))
+        return _Chain(order, finish_times_ns(table, np.arange(len(table))), table.latency_ns)
 
-    chains = []
+    opened = []
     for ring in links.ring_orders(given):
         sites = links.site_of(ring)
         site_starts = np.flatnonzero(sites != np.roll(sites, 1))
-        chains += [np.roll(ring, -start) for start in site_starts]
-    chain = ties.smallest(chains, key=messages_ns)
-    best = ties.smallest([given, chain, chain[::-1]], key=messages_ns)
-    if best is given:
-        return None
+        opened += [timed(np.roll(ring, -start)) for start in site_starts]
+    shortest = ties.smallest(opened, key=lambda chain: chain.total_ns)
+    widest = ties.smallest(opened, key=lambda chain: (chain.sending_ns.max(), chain.total_ns))
+    distinct = [timed(given)]
+    for forward in (shortest, widest):
+        for chain in (forward, timed(forward.workers[::-1])):
+            if not any(map(chain.has_times_of, distinct)):
+                distinct.append(chain)
     names = getattr(links, "sites", ()) or range(int(links.n_sites))
-    placement = tuple(names[site] for site in links.site_of(best))
-    return StageOrder(best, placement)
+    return [
+        StageOrder(chain.workers, tuple(names[site] for site in links.site_of(chain.workers)))
+        for chain in distinct[1:]
+    ]
+
+
+class _Chain(NamedTuple):
+    """An order of the workers, with the times of a batch's messages, shape ``(messages,)``."""
+
+    workers: np.ndarray
+    sending_ns: np.ndarray
+    latency_ns: np.ndarray
+
+    @property
+    def total_ns(self) -> float:
+        return float(self.sending_ns.sum(dtype=float) + self.latency_ns.sum(dtype=float))
+
+    def has_times_of(self, other: _Chain) -> bool:
+        return np.array_equal(
+            (self.sending_ns, self.latency_ns), (other.sending_ns, other.latency_ns)
+        )
