@@ -384,11 +384,26 @@ class _Planner:
         if part.extent.stop == self._extent.stop:
             taken = tuple(filter(seeds.__contains__, self._extent.seeds))
             return [SeedGroup(taken, "take", source=part)] if taken else []
+        # If a longer run exists, it is the earlier stop that makes finished steps run again.
+        name = self.wanted.name
+        alike = [each for each in self._namesakes if self._evidence.resembles(name, each)]
+        longer = self._seeds_of_longer(alike)
         return [
-            SeedGroup(group, "continue", "later stop", part)
+            SeedGroup(
+                group, "continue", "earlier stop" if longer >= {*group} else "later stop", part
+            )
             for group in part.state_groups
             if seeds.issuperset(group)
         ]
+
+    def _seeds_of_longer(self, versions: Iterable[Version]) -> set[int]:
+        """Return the seeds of the versions that stop later than the call."""
+        return {
+            seed
+            for extent in (version.extent for version in versions)
+            if self._extent.ends_by(extent.stop) and extent.stop != self._extent.stop
+            for seed in extent.seeds
+        }
 
     def _reasons(self, seeds: set[int], *, has_part: bool) -> dict[int, str]:
         """Say for some seeds why no version has anything of use."""
@@ -397,12 +412,7 @@ class _Planner:
         if self._starts_anew:
             return dict.fromkeys(seeds, "again")
         extents = [version.extent for version in self._namesakes]
-        longer = {
-            seed
-            for extent in extents
-            if self._extent.ends_by(extent.stop) and extent.stop != self._extent.stop
-            for seed in extent.seeds
-        }
+        longer = self._seeds_of_longer(self._namesakes)
         others, reason = seeds - longer, "new seeds"
         if not has_part and any(others.intersection(extent.seeds) for extent in extents):
             reason = self._evidence.obstacle(self.wanted.name, self._namesakes[0]) or "again"

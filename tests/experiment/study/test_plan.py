@@ -104,6 +104,14 @@ def test_the_line_says_what_other_seeds_and_stops_cost(seeds, stop, expected):
     assert line(plan([stored()], seeds, stop)) == expected
 
 
+def test_a_stop_between_two_stored_ones_says_why_finished_steps_run_again():
+    longer = stored(stop=16.0)
+    versions = [longer, stored(place="backup")]
+    assert line(plan(versions, stop=12.0)).endswith("Computing: ours (earlier stop).")
+    edited = Answers(unlike=(longer,))
+    assert line(plan(versions, stop=12.0, answers=edited)).endswith("ours (later stop).")
+
+
 def test_each_seed_comes_from_the_latest_stop_that_has_it():
     done, short = stored(seeds=(0,), stop=12.0), stored(seeds=(1, 2), place="backup")
     shared = stored(seeds=(0, 3), place="backup")
