@@ -255,8 +255,10 @@ def test_a_run_has_the_order_of_its_price():
     assert result.performance.tokens_per_s > 0.9 * price.performance.tokens_per_s
     cluster = chain()
     network = cluster.pop("file")
-    with raises_invalid("topology", setting):
+    with raises_invalid("topology", "'pipelines' with stages = 4 and the network as the cluster"):
         run("petra", cluster, stop=1.0, topology=network)
+    advised = run("petra", chain(), 50 * price.step_s, {"kind": "pipelines", "stages": 4})
+    assert mentions(" ".join(advised.info["notes"]), setting)
 
 
 POSITIONS_S = {"Berlin": 0.3, "Lisbon": 0.0, "Madrid": 0.05, "Zurich": 0.25}
